@@ -58,7 +58,7 @@ class Autonomy:
         self._has_assignments = False
         self._hold_limit = HoldLimit(self._pass_on)
         self._readiness = Readiness(self._hold_limit.apply)
-        self._suspicion = Suspicion()
+        self._suspicion = Suspicion(lambda peer: network.lost_tasks.may_be_filtered(peer))
         self._avoided: set[str] = set()
         self._woken = asyncio.Event()
 
@@ -70,7 +70,11 @@ class Autonomy:
         """Apply the managers' assignments."""
         self._has_assignments = True
         self._saved.discard()
+        changes = list(changes)
         self._readiness.apply(changes, complete)
+        peers = (change.peer for change in changes if change.HasField("peer"))
+        if self._suspicion.inherit_misses(peer for peer in peers if peer.ready and _probed_address(peer)):
+            self._avoid_suspects()
         self.wake()
 
     def _pass_on(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
@@ -158,8 +162,8 @@ class Autonomy:
         targets: dict[str, dict[str, NetworkPeer]] = {}
         for network_id, task_id in self._suspicion.choose(peers, not self._has_session(), self._needs_no_probe):
             peer = peers[network_id][task_id]
-            if peer.addresses and ":" not in peer.addresses[0]:
-                targets.setdefault(network_id, {})[peer.addresses[0].partition("/")[0]] = peer
+            if address := _probed_address(peer):
+                targets.setdefault(network_id, {})[address] = peer
         sent: dict[Sent, dict[str, NetworkPeer]] = {}
 
         async def probe(network_id: str, tasks: dict[str, NetworkPeer]) -> None:
@@ -170,7 +174,7 @@ class Autonomy:
 
         await asyncio.gather(*(probe(*target) for target in targets.items()))
         self._suspicion.record(peers, await self._answers_to(sent))
-        self._avoid(self._suspicion.suspects(peers, not self._has_session(), self._network.lost_tasks.may_be_filtered))
+        self._avoid_suspects()
 
     async def _answers_to(self, sent: dict[Sent, dict[str, NetworkPeer]]) -> dict[Place, bool]:
         """Wait for TIMEOUT, and return the tasks that have answered (True) or missed (False) a probe."""
@@ -193,10 +197,16 @@ class Autonomy:
         is_reported = absent is not None and peer.node_id not in absent and not peer.node_down
         return is_reported and self._network.probes.answers.is_far(peer.node_id)
 
-    def _avoid(self, suspects: set[Place]) -> None:
+    def _avoid_suspects(self) -> None:
+        suspects = self._suspicion.suspects(self._peers(), alone=not self._has_session())
         self._readiness.suspect(suspects)
         before, self._avoided = self._avoided, {task_id for _, task_id in suspects}
         if new := self._avoided - before:
             _log.warning("tasks do not answer: avoiding them until they do", tasks=sorted(new))
         if over := before - self._avoided:
             _log.info("tasks are no longer avoided", tasks=sorted(over))
+
+
+def _probed_address(peer: NetworkPeer) -> str:
+    """Return the task's first address, or "" unless that is one of IPv4."""
+    return peer.addresses[0].partition("/")[0] if peer.addresses and ":" not in peer.addresses[0] else ""

@@ -32,13 +32,16 @@ class Suspicion:
     `peers` are the ready tasks by network. `alone` means that no manager is reachable.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, may_be_filtered: Callable[[NetworkPeer], bool] = lambda peer: False) -> None:
+        self._may_be_filtered = may_be_filtered
         self._turns: deque[Place] = deque()
         # Tasks to probe out of turn, and the miss counts of unresponsive tasks. Both are ordered, oldest probe first.
         self._urgent: dict[Place, None] = {}
         self._misses: dict[Place, int] = {}
         # The tasks that have answered, with the cycle of their last answer.
         self._answered_in: dict[Place, int] = {}
+        # The nodes on which a task has missed MISSES probes since the last answer from there.
+        self._unanswering: set[str] = set()
         self._cycle = 0
         # The tasks that were left out of this cycle, by the task that was probed in their place.
         self._represented: dict[Place, list[Place]] = {}
@@ -81,38 +84,53 @@ class Suspicion:
 
     def record(self, peers: Peers, answers: Mapping[Place, bool]) -> None:
         """Record the results of a probe cycle. `answers` omits tasks that could not be probed."""
-        changed_nodes = set()
+        changed_nodes, answering = set(), set()
         for place, answered in answers.items():
             if (peer := _peer(peers, place)) is None:
                 continue
             misses = self._misses.pop(place, 0)
             if answered:
                 self._answered_in[place] = self._cycle
+                answering.add(peer.node_id)
             else:
                 self._misses[place] = misses + 1
                 if misses + 1 < MISSES:
                     self._urgent[place] = None
+                elif not self._may_ignore_probes(place, peer):
+                    self._unanswering.add(peer.node_id)
                 # They share the miss, so that the tasks of a dead node are suspected as early as if all were probed.
                 for other in self._represented.pop(place, ()):
                     self._misses.setdefault(other, 1)
                     self._urgent[other] = None
             if answered == bool(misses):
                 changed_nodes.add((peer.node_id, answered))
+        self._unanswering -= answering
         if changed_nodes:
             self._probe_neighbours(peers, changed_nodes)
 
-    def suspects(self, peers: Peers, alone: bool, may_be_filtered: Callable[[NetworkPeer], bool]) -> set[Place]:
-        """Return the suspected tasks.
+    def inherit_misses(self, peers: Iterable[NetworkPeer]) -> bool:
+        """Count new ready tasks on nodes that do not answer as unreachable, until their own first answer.
 
-        While the managers are reachable, a task is exempt if it has never answered and `may_be_filtered`. Any other
-        task that has never answered is behind a dead path.
+        Otherwise each would get requests until it had missed MISSES probes. Returns whether there is such a task.
         """
+        places = ((peer.network_id, peer.task_id) for peer in peers if peer.node_id in self._unanswering)
+        new = [place for place in places if place not in self._answered_in and place not in self._misses]
+        self._misses |= dict.fromkeys(new, MISSES)
+        self._urgent |= dict.fromkeys(new)
+        return bool(new)
+
+    def suspects(self, peers: Peers, alone: bool) -> set[Place]:
+        """Return the suspected tasks. While the managers are reachable, those that may ignore probes are exempt."""
         return {
             place
             for place, count in self._misses.items()
             if count >= MISSES and (peer := _peer(peers, place)) is not None
-            if alone or place in self._answered_in or not may_be_filtered(peer)
+            if alone or not self._may_ignore_probes(place, peer)
         }
+
+    def _may_ignore_probes(self, place: Place, peer: NetworkPeer) -> bool:
+        """Any other task that has never answered is behind a dead path."""
+        return place not in self._answered_in and self._may_be_filtered(peer)
 
     def _probe_neighbours(self, peers: Peers, changed_nodes: Set[tuple[str, bool]]) -> None:
         for network_id, tasks in peers.items():

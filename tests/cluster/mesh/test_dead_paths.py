@@ -1,5 +1,7 @@
 """A firewall cuts a node's tunnel, while the node still reaches the manager."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from tests.cluster.labs import lab_up
@@ -24,7 +26,18 @@ def test_new_tasks_behind_a_dead_path_get_no_requests_and_the_update_names_the_p
             return m1.exec(["flota", "service", "update", "-q", "--env-add", f"V={version}", "web"]).stderr
 
         spread = ("-q", "--mode", "global", "--hostname", "{{.Node.Hostname}}", "--update-monitor", "1s")
-        m1.flota("service", "create", *spread, "--name", "web", "-p", "8080:80", *web.PROGRAM)
+        m1.flota(
+            "service",
+            "create",
+            *spread,
+            "--name",
+            "web",
+            "-p",
+            "8080:80",
+            "--update-order",
+            "start-first",
+            *web.PROGRAM,
+        )
         # Only the replica on w1 ignores pings.
         filtering = f"[ $HOSTNAME = m1 ] || echo 1 > /proc/sys/net/ipv4/icmp_echo_ignore_all || exit; {web.SERVER}"
         own = ("--name", "filtering", "-p", "8081:80", "--privileged", "busybox:latest", "sh", "-c", filtering)
@@ -34,8 +47,12 @@ def test_new_tasks_behind_a_dead_path_get_no_requests_and_the_update_names_the_p
 
         w1.exec(["nft", f"table inet own {{ {_DROP}; }}"])
         wait_until(lambda: "is lost" in m1.exec(["flota", "status"], check=False).stdout, "the path is known", 120)
-        assert "traffic between the nodes m1 and w1 is lost" in update(2)
-        wait_until(lambda: answering(8080) == {"m1"}, "m1 avoids the new task of w1")
+        with ThreadPoolExecutor() as pool:
+            updating = pool.submit(update, 2)
+            while not updating.done():
+                assert answering(8080) == {"m1"}
+        assert "traffic between the nodes m1 and w1 is lost" in updating.result()
+        assert answering(8080) == {"m1"}
 
         w1.exec(["nft", "delete table inet own"])
         wait_until(lambda: answering(8080) == answering(8081) == {"m1", "w1"}, "all replicas answer again")

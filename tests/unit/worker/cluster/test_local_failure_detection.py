@@ -36,7 +36,8 @@ class Worker:
         self.delays, self.absent, self.sent = {"near": 0.0, "far": 0.0}, absent, Counter()
         self.answers = Answers()
         probes = Mock(send=self._send, mute=AsyncMock(), answers=self.answers)
-        self._autonomy = Autonomy("own", Mock(probes=probes), Mock(), Mock(), Mock(), lambda: True, lambda: self.absent)
+        network = Mock(probes=probes, lost_tasks=Mock(may_be_filtered=lambda peer: False))
+        self._autonomy = Autonomy("own", network, Mock(), Mock(), Mock(), lambda: True, lambda: self.absent)
         self._nodes = {f"{node}{number}": node for node in self.delays for number in range(5)}
         peers = [
             NetworkPeer(network_id="net", service_id="web", task_id=name, node_id=node, addresses=[name], ready=True)
@@ -44,6 +45,17 @@ class Worker:
         ]
         self._autonomy.apply([AssignmentChange(peer=peer) for peer in peers], complete=True)
         self._running = asyncio.create_task(self._autonomy.run())
+
+    def replace_tasks(self, node):
+        """Stop the node's tasks, and start another one there. Return whether that one is avoided at once."""
+        new = f"new{len(self._nodes)}"
+        old = [name for name, on in self._nodes.items() if on == node]
+        removed = (NetworkPeer(network_id="net", task_id=name) for name in old)
+        self._autonomy.apply([AssignmentChange(peer=peer, action="ACTION_REMOVE") for peer in removed], complete=False)
+        self._nodes[new] = node
+        peer = NetworkPeer(network_id="net", service_id="web", task_id=new, node_id=node, addresses=[new], ready=True)
+        self._autonomy.apply([AssignmentChange(peer=peer)], complete=False)
+        return self._autonomy.avoids(("net", new))
 
     async def _send(self, network_id, addresses):
         self.sent.update(self._nodes[name] for name in addresses)
@@ -78,6 +90,23 @@ async def test_a_far_node_keeps_its_traffic_and_dead_nodes_lose_theirs(delay, ab
     worker.delays.update(near=0.0, far=math.inf)
     await worker.avoided_within(2)
     assert await worker.avoided_within(12) == tasks_of("far")
+
+
+@virtual
+async def test_a_new_task_behind_a_dead_path_is_avoided_until_it_answers():
+    worker = Worker()
+    await worker.avoided_within(5)
+    assert not worker.replace_tasks("far")
+    worker.delays["far"] = math.inf
+    await worker.avoided_within(5)
+    assert (worker.replace_tasks("far"), worker.replace_tasks("near")) == (True, False)
+    await worker.avoided_within(5)
+    assert await worker.avoided_within(1) == {"new11"}
+    worker.delays["far"] = 0.0
+    assert worker.replace_tasks("far")
+    await worker.avoided_within(2)
+    assert await worker.avoided_within(5) == set()
+    assert not worker.replace_tasks("far")
 
 
 @pytest.mark.parametrize(

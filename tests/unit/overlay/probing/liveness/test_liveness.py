@@ -53,12 +53,12 @@ def test_suspects_are_used_only_if_the_service_has_no_other_task():
     assert node.ready == "d"
 
 
-def rounds(suspicion, peers, count, dead=(), alone=True, filtering=()):
+def rounds(suspicion, peers, count, dead=(), alone=True):
     for _ in range(count):
         chosen = suspicion.choose(peers, alone)
         assert len(chosen) <= 100
         suspicion.record(peers, {place: peers["net"][place[1]].node_id not in dead for place in chosen})
-    suspects = suspicion.suspects(peers, alone, lambda peer: peer.task_id in filtering)
+    suspects = suspicion.suspects(peers, alone)
     return {peers["net"][task_id].node_id for _, task_id in suspects}, len(suspects)
 
 
@@ -77,10 +77,16 @@ def test_a_task_that_has_never_answered_is_suspected():
 
 def test_with_managers_a_task_that_may_filter_probes_is_suspected_only_if_it_has_answered_once():
     peers = {"net": {"a": peer("a", "n1"), "b": peer("b", "n2")}}
-    suspicion = Suspicion()
-    assert rounds(suspicion, peers, 10, dead={"n1"}, alone=False, filtering={"a", "b"}) == (set(), 0)
-    assert rounds(suspicion, peers, MISSES, dead={"n1", "n2"}, alone=False, filtering={"a", "b"}) == ({"n2"}, 1)
-    assert rounds(suspicion, peers, 1, dead={"n1", "n2"}, filtering={"a", "b"}) == ({"n1", "n2"}, 2)
+    suspicion = Suspicion(may_be_filtered=lambda peer: True)
+    assert rounds(suspicion, peers, 10, dead={"n1"}, alone=False) == (set(), 0)
+    assert rounds(suspicion, peers, MISSES, dead={"n1", "n2"}, alone=False) == ({"n2"}, 1)
+    assert rounds(suspicion, peers, 1, dead={"n1", "n2"}) == ({"n1", "n2"}, 2)
+
+
+def test_a_task_that_ignores_probes_casts_no_doubt_on_its_node():
+    suspicion = Suspicion(may_be_filtered=lambda peer: peer.task_id == "vpn")
+    rounds(suspicion, {"net": {"vpn": peer("vpn", "n1")}}, 10, dead={"n1"}, alone=False)
+    assert not suspicion.inherit_misses([peer("web", "n1")])
 
 
 def test_the_managers_view_is_kept_apart_from_the_nodes_overrides():
@@ -109,7 +115,7 @@ def test_probes_are_few_unless_a_miss_awaits_confirmation_and_skip_removed_tasks
         sizes.append((len(chosen), suspicion.is_calm))
     assert sizes == [(20, False), (100, False), (100, True), (20, True), (20, True)]
     suspicion.record({}, {dead: False})
-    assert (suspicion.choose({}, alone=True), suspicion.suspects({}, True, bool)) == ([], set())
+    assert (suspicion.choose({}, alone=True), suspicion.suspects({}, alone=True)) == ([], set())
 
 
 def test_a_suspect_that_answers_again_gets_traffic_and_others_stay_as_they_are():
