@@ -168,6 +168,9 @@ def test_networks_are_sampled_in_rotation():
         (ContainerSpec(capability_add=["net_admin"]), False),
         (ContainerSpec(capability_add=["ALL"]), False),
         (ContainerSpec(privileged=True), False),
+        (ContainerSpec(pre_start=[{"privileged": True}]), False),
+        (ContainerSpec(post_start=[{}, {"privileged": True}]), False),
+        (ContainerSpec(pre_start=[{}], post_start=[{}], pre_stop=[{"privileged": True}]), True),
         (ContainerSpec(sysctls={"net.ipv4.icmp_echo_ignore_all": "1"}), False),
     ],
 )

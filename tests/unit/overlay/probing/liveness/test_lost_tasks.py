@@ -68,6 +68,15 @@ def test_the_nodes_answer_counts_only_if_a_task_can_drop_pings(filtering):
     assert ("10.0.1.6" in here.wanted.paths(["app"])["10.0.1.2"]) is bool(filtering)
 
 
+@pytest.mark.parametrize(("driver", "may_filter"), [("macvlan", True), ("ipvlan", True), ("overlay", False)])
+def test_a_network_in_the_lan_may_filter_probes(driver, may_filter):
+    network, peer = a_network("app"), a_peer("app", "web", 2, "10.0.1.6/24")
+    network.spec.driver.name = driver
+    here = Here(network, NetworkService(network_id="app", service_id="web", answers_probes=True), peer)
+    here.tasks["client"] = a_task("client", app="10.0.1.9/24")
+    assert LostTasks(here.wanted, None, None).may_be_filtered(peer) is may_filter
+
+
 def test_the_misses_of_an_earlier_task_do_not_shorten_a_pause():
     service = NetworkService(network_id="app", service_id="web", virtual_ip="10.0.1.2", answers_probes=True)
     unstarted = a_peer("app", "unstarted", 2, "10.0.1.5/24", ready=False)
