@@ -7,6 +7,7 @@ from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.diagnostics import Wording
 from flota.specs.messages.status_phrases import causes_of
 from flota.specs.nodes.node_names import node_name
+from flota.specs.nodes.steadiness import is_steady
 from flota.specs.rollout import status
 from flota.specs.rollout.lifecycle import Phase, classify, lacks_listed_port
 from flota.specs.rollout.port_hints import WAIT_FOR_PORTS, port_hint
@@ -15,7 +16,7 @@ from flota.specs.routing.route_order import backend_port
 from flota.specs.syntax.units import NANO, format_size
 from flota.specs.task_states import is_wanted
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.types_pb2 import NodeState, PortConfig, TaskState
+from flota.v1.types_pb2 import PortConfig, TaskState
 
 _KILLED = 128 + signal.SIGKILL
 # With a shorter monitor time in seconds, a wait may end before the worker has reported a task's ports.
@@ -70,16 +71,17 @@ def about_closed_ports(service: Service, slots: Iterable[Slot], nodes: Nodes) ->
 
 def about_dead_paths(tasks: Iterable[Task], nodes: Iterable[Node]) -> Iterator[str]:
     """Yield one warning if tasks with a network run at an end of a path that one of its nodes reports as dead."""
-    ready = {node.id: node for node in nodes if node.status.state == NodeState.NODE_STATE_READY}
+    running = [task for task in tasks if is_wanted(task) and task.status.state == TaskState.TASK_STATE_RUNNING]
+    # The leader's time at the end of the change. A client's own clock may differ from it.
+    now = max((task.status.applied_at.ToNanoseconds() for task in running), default=0) / NANO
+    ready = {node.id: node for node in nodes if is_steady(node, now)}
     paths = {
         frozenset((id, condition.subject))
         for id, node in ready.items()
         for condition in node.description.conditions
         if condition.code == _PATH_LOSS and not condition.degraded and condition.subject in ready
     }
-    if not (ends := frozenset[str]().union(*paths)):
-        return
-    running = (task for task in tasks if is_wanted(task) and task.status.state == TaskState.TASK_STATE_RUNNING)
+    ends = frozenset[str]().union(*paths)
     if behind := [task for task in running if task.node_id in ends and task.networks]:
         hosts = {task.node_id for task in behind}
         pairs = sorted(" and ".join(sorted(node_name(ready[id]) for id in path)) for path in paths if path & hosts)

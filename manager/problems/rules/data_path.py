@@ -1,19 +1,15 @@
 """Paths between nodes and load balancers that lose traffic, as the nodes' probes find them (overlay/probing/)."""
 
 from flota.base import conditions
-from flota.manager.clocks.clock import seconds
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, whole_swarm
 from flota.manager.problems.reports import Report, by_service, finding, grouped, observers, some_of
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.diagnostics import Wording, offer
 from flota.specs.nodes.node_names import node_name
+from flota.specs.nodes.steadiness import is_steady
 from flota.specs.rollout.lifecycle import is_down
 from flota.specs.task_states import is_terminal
 from flota.v1.objects_pb2 import Node, NodeCondition, Service
-from flota.v1.types_pb2 import NodeState
-
-# Seconds within which a node notices that a path works again (overlay/probing/data_path/loss.py).
-_RECOVERY_TIME = 20.0
 
 PATH_LOSS = Code(
     conditions.Code.PATH_LOSS.value,
@@ -49,7 +45,7 @@ def path_findings(view: View) -> Findings:
             other = view.store.nodes.get(condition.subject) if condition.code == PATH_LOSS.name else None
             if other is None or other.id == node.id or is_down(node) or is_down(other):
                 continue
-            if not (_is_steady(node, view.now) and _is_steady(other, view.now)):
+            if not (is_steady(node, view.now) and is_steady(other, view.now)):
                 # A restart, a pause or a new leader may explain the loss.
                 yield from map(PATH_LOSS.undecided, (node, other))
             else:
@@ -114,7 +110,7 @@ def _has_interrupted_backend(view: View, service: Service) -> bool:
     """Whether the outage of a node that gets the service's traffic explains the loss."""
     tasks = (task for task in view.store.tasks.by("service", service.id) if not is_terminal(task))
     nodes = filter(None, (view.store.nodes.get(task.node_id) for task in tasks))
-    return any(node.status.may_serve if is_down(node) else not _is_steady(node, view.now) for node in nodes)
+    return any(node.status.may_serve if is_down(node) else not is_steady(node, view.now) for node in nodes)
 
 
 def _service_name(condition: NodeCondition) -> str:
@@ -125,8 +121,3 @@ def _service_name(condition: NodeCondition) -> str:
 def _is_proxy_down(node: Node) -> bool:
     hangs = any(one.code == conditions.Code.PROXY_DOWN for one in node.description.conditions)
     return hangs or bool(node.description.door_trouble)
-
-
-def _is_steady(node: Node, now: float) -> bool:
-    """Whether the node has been READY for so long that no probe from before counts."""
-    return node.status.state == NodeState.NODE_STATE_READY and now >= seconds(node.status.since) + _RECOVERY_TIME
