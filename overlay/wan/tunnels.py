@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+import structlog
+
 from flota.overlay.addresses import version_of
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.underlay import Underlay
@@ -26,6 +28,8 @@ from flota.rpc.direct_way import answers_directly
 from flota.specs.networks.node_addresses import node_address
 from flota.specs.networks.node_reach import tunnel_address_of
 from flota.v1.objects_pb2 import NodeReach
+
+_log = structlog.get_logger("overlay")
 
 # Seconds between an initiation and the step that it causes. Most handshakes end within them, and they limit the steps
 # during a flood of initiations.
@@ -60,6 +64,7 @@ class Wan:
         self._knocked_at = -math.inf
         # The socket of handshakes.py, while the node has neighbours.
         self._listener: socket.socket | None = None
+        self._has_warned = False
         # The last routing result: (node address, local address, `leads_to_managers`).
         self._routed = ("", "", False)
         self._wake = asyncio.Event()
@@ -155,8 +160,14 @@ class Wan:
 
     def _listen(self) -> None:
         """Blocking. Keeps the socket itself, so that a cancelled caller cannot lose it."""
-        self._listener = self._listener or handshakes.listen()
-        handshakes.require_rules()
+        try:
+            self._listener = self._listener or handshakes.listen()
+            handshakes.require_rules()
+        except (OverlayError, OSError) as error:
+            # The tunnels also work without it, so the node has no problem. `flota doctor` names missing modules.
+            if not self._has_warned:
+                _log.warning("cannot watch the tunnels' handshakes", reason=str(error))
+            self._has_warned = True
 
     def _stop_listening(self) -> None:
         if self._listener is not None:
@@ -173,6 +184,8 @@ class Wan:
                 await self._sync_device(self._device, self._links.own.id, version_of(self._links.own.vtep))
             elif self._is_up:
                 await self._kernel.call(self._device.remove)
+                # The rules are gone too. If neighbours have returned meanwhile, the next step must create them.
+                self._stop_listening()
                 self._links.observe({}, time.monotonic())
                 self._is_up = False
                 self._device_changed()
@@ -186,9 +199,7 @@ class Wan:
             self._device_changed()
         if time.monotonic() - self._knocked_at >= knocks.KNOCK_EVERY and (addresses := self._links.knocked()):
             self._knocked_at = time.monotonic()
-            # The tunnels also work without it.
-            with applying("its watch of the tunnels' handshakes"):
-                await self._kernel.call(self._listen)
+            await self._kernel.call(self._listen)
             self._links.is_port_open = await self._kernel.call(knocks.was_knocked_at)
             await self._kernel.call(knocks.knock, addresses)
         seen = await self._kernel.call(device.peers)

@@ -142,6 +142,13 @@ _TRIALS: tuple[tuple[str, Sequence[str], bool, str], ...] = (
         "modprobe -a sch_ingress cls_bpf act_mirred nft_dup_ipv4 nft_dup_ipv6 nft_fwd_netdev",
     ),
     (
+        "packet logging",
+        ("unshare", "-n", "nft", "table inet try { chain try { log group 0; }; }"),
+        False,
+        "without it, tunnels open more slowly after a lost handshake, and may stay closed to a node whose clock was "
+        "set back: modprobe -a nft_log nfnetlink_log",
+    ),
+    (
         "WireGuard",
         ("unshare", "-n", "ip", "link", "add", "try0", "type", "wireguard"),
         False,

@@ -52,7 +52,7 @@ def test_a_healthy_machine_has_no_findings(tmp_path: Path) -> None:
     assert wrong(found) == []
     assert {each.area for each in found} == {"versions", "kernel", "cgroups", "memory", "clock", "ports"}
     features = "overlayfs, seccomp, AppArmor, namespaces, bridges, veth, VXLAN, nftables, nftables' netdev family"
-    assert f"6.1.0: {features}, packet redirection, WireGuard" in [e.what for e in found]
+    assert f"6.1.0: {features}, packet redirection, packet logging, WireGuard" in [e.what for e in found]
 
 
 @pytest.mark.parametrize(
@@ -63,6 +63,7 @@ def test_a_healthy_machine_has_no_findings(tmp_path: Path) -> None:
         ("add table inet", ("failure", "kernel", "nftables is missing")),
         ("add table netdev", ("warning", "kernel", "nftables' netdev family is missing")),
         ("mirred", ("warning", "kernel", "packet redirection is missing")),
+        ("log group", ("warning", "kernel", "packet logging is missing")),
         ("wireguard", ("warning", "kernel", "WireGuard is missing")),
         (
             "apparmor_parser",

@@ -129,13 +129,35 @@ async def test_only_an_initiation_for_the_nodes_own_key_names_a_caller(testbed, 
 
 
 @in_testbed
-async def test_tunnels_work_while_another_program_has_the_log_group(testbed):
+async def test_the_rules_return_with_a_device_that_is_needed_again_during_its_removal(testbed, monkeypatch):
+    node = await testbed.node()
+    own = described(node, neighbour=True, required=True)
+    members = own, changed(own, id="n8", key=changed(own.key, public_key=bytes([8]) * 32), vtep=OUTSIDE)
+    await testbed.assign(*members)
+    await asyncio.sleep(0.1)
+    remove = WanDevice.remove
+
+    def remove_slowly(device):
+        remove(device)
+        node.overlay.apply(map(a_change, members), complete=False)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(WanDevice, "remove", remove_slowly)
+        await testbed.remove(*members)
+        await asyncio.sleep(1)
+    assert devices(node)
+    assert {"flota-knocks", "flota-handshakes"} <= set(node.nft("list tables").split())
+
+
+@in_testbed
+async def test_tunnels_work_and_the_node_is_healthy_while_another_program_has_the_log_group(testbed):
     node = await testbed.node()
     own = described(node, neighbour=True, required=True)
     with handshakes.listen():
         await testbed.assign(own, changed(own, id="n8", key=changed(own.key, public_key=bytes([8]) * 32), vtep=OUTSIDE))
         await until(lambda: WanDevice(node.directory, PROGRAM).peers(), step=0.25)
-    testbed.failures.remove("its watch of the tunnels' handshakes")
+        assert (testbed.failures, "flota-handshakes" in node.nft("list tables")) == (set(), False)
+    await until(lambda: "flota-handshakes" in node.nft("list tables"), step=1)
 
 
 @in_testbed
