@@ -57,6 +57,8 @@ class Rotation:
         self._is_in_use = is_in_use
         self._port_taken_at = -math.inf
         self._life = life
+        # The shortest remaining lifetime that the newest key has had, in seconds.
+        self._least_left = life
         self._settle = settle
         self._now = asyncio.Event()
         # Whether it was logged that a step waits for peers.
@@ -77,6 +79,7 @@ class Rotation:
     async def _step(self) -> None:
         keys = self._current()
         if len(keys.keys) == 2:
+            self._least_left = self._life
             # A step that a previous worker began is repeated, which only costs time.
             if await self._advanced_within(self._settle) or await self._known():
                 self._logged_wait = False
@@ -86,8 +89,9 @@ class Rotation:
                 _log.info("WireGuard: the old key stays until managers and the other nodes have the new one")
             return
         left = seconds_until(keys.newest.made + self._life)
-        # More than a full lifetime is left if the clock was ahead when the key was created.
-        is_due = not 0 < left <= self._life + _POLL_INTERVAL
+        self._least_left = min(self._least_left, left)
+        # The lifetime grows when the clock is set back. Peers then refuse this key's initiations as replays.
+        is_due = not 0 < left <= self._least_left + _POLL_INTERVAL
         if (is_due or left < _WATCH) and await self._is_port_avoided(keys.next_port):
             await asyncio.sleep(_POLL_INTERVAL)
         elif is_due or await self._advanced_within(min(left, _POLL_INTERVAL)):

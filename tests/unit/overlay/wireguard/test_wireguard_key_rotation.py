@@ -107,6 +107,24 @@ async def test_a_key_that_is_old_or_from_the_future_is_replaced_and_a_refusal_is
     assert (running.cancel(), times) == (True, attempts)
 
 
+@pytest.mark.parametrize(("step", "generation"), [(-600, 2), (-3, 1), (0, 1), (600, 1)])
+@virtual
+async def test_a_key_is_replaced_once_after_the_clock_was_set_back(monkeypatch, step, generation):
+    now, keys = asyncio.get_running_loop().time, [OwnKeys.first(NOW - 1000)]
+
+    def wall_time():
+        return NOW + now() + (step if now() > 20 else 0)
+
+    async def change(new):
+        keys.append(new)
+
+    monkeypatch.setattr(key_rotation, "wall_time", wall_time)
+    monkeypatch.setattr(key_rotation, "seconds_until", lambda moment: moment - wall_time())
+    running = asyncio.create_task(Rotation(lambda: keys[-1], change, AsyncMock(), AsyncMock(), life=3600).run())
+    await asyncio.sleep(900)
+    assert (running.cancel(), [key.generation for key in keys[-1].keys]) == (True, [generation])
+
+
 async def test_a_rotation_can_be_advanced_without_the_peers(node: Node) -> None:
     for step in ((2, 1), (2, 2), (1, 2)):
         assert await node.changes.get() == step
