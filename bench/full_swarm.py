@@ -33,7 +33,7 @@ CHECKED_SERVICES, CHECK_INTERVAL = 10, 5
 SETTLE = 3
 _NETWORK = "shared"
 # Seconds for the work that follows a removal, and seconds of an idle measurement, a multiple of CHECK_INTERVAL.
-REST, _IDLE_WINDOW = 15, 20
+REST, IDLE_WINDOW = 15, 20
 _COMMAND_RUNS = 7
 _POLL_INTERVAL, _TIMEOUT = 0.3, 1800
 
@@ -141,7 +141,7 @@ def await_containers(swarm: Swarm, count: int) -> None:
 def idle_percents(labs: Sequence[Lab]) -> list[float]:
     """Return the share of one core that all nodes of each lab use during the same seconds."""
     began, before = time.monotonic(), [lab_seconds(lab, lab.nodes) for lab in labs]
-    time.sleep(_IDLE_WINDOW)
+    time.sleep(IDLE_WINDOW)
     used = [lab_seconds(lab, lab.nodes) - earlier for lab, earlier in zip(labs, before, strict=True)]
     return [100 * seconds / (time.monotonic() - began) for seconds in used]
 

@@ -6,8 +6,8 @@ round. Needs root. The parts:
 
     move         The processor time of `flota volume move` for 600 MB, on both nodes.
     deploys      The deploy of bench/full_swarm.py, with 60 services and with 150.
-    aged         The other rows of bench/full_swarm.py. The swarms of all rounds run together, so that they wait only
-                 once until their tasks are three minutes old.
+    aged         The other rows of bench/full_swarm.py. The two swarms of a round run together, and wait until
+                 their tasks are three minutes old.
     failover     The last steps of bench/workload.py, on a new swarm in each round. The leader counts from a node's
                  last contact, so the time from a kill varies by a heartbeat period.
     withdrawal   bench/network/withdrawal.py, with three tasks killed in each round.
@@ -27,9 +27,10 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
+from itertools import batched
 from pathlib import Path
 
 from bench import full_swarm, new_swarm, workload
@@ -86,6 +87,11 @@ def _deploys(environment: Path) -> Rows:
 
 
 def _aged(turns: list[Turn]) -> Figures:
+    for pair in batched(turns, 2, strict=True):
+        yield from _aged_together(pair)
+
+
+def _aged_together(turns: Iterable[Turn]) -> Figures:
     with ExitStack() as cleanup:
         started = []
         for side, environment in turns:
@@ -94,8 +100,7 @@ def _aged(turns: list[Turn]) -> Figures:
             full.deploy(full_swarm.SERVICES)
             full.add()
             started.append((side, swarm, full))
-        note(f"waiting {workload.IDLE_AGE} s for the tasks to age")
-        time.sleep(workload.IDLE_AGE)
+        workload.let_tasks_age()
         percents = full_swarm.idle_percents([swarm.lab for _, swarm, _ in started])
         for (side, swarm, full), idle in zip(started, percents, strict=True):
             for row, value in (("full_idle_processor", idle), *full_swarm.everyday_rows(swarm, full)):

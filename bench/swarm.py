@@ -6,9 +6,9 @@ The side "flota" has default settings. The peers do not encrypt their tasks' tra
 `--no-encrypt-networks`. Every side runs the same parts through its API, on machines in network namespaces:
 - "cluster": bench/workload.py, on three managers and two workers.
 - "full": bench/full_swarm.py, which needs an overlay network and so leaves out Nomad.
-- "idle": bench/comparison/idle_machine.py.
+- "idle": bench/comparison/idle_machine.py. A single machine has no tunnel, so the side "clear" is left out.
 
-The last two parts run for all sides at the same time, so that they wait only once for their tasks to age.
+Each of the last two parts runs for its three sides at the same time, so that it waits only once for the tasks to age.
 
 "ratio" is the better peer's figure divided by that of flota's defaults. "limit" is the lower bound for a row's
 container operations, measured in flota's lab by bench/container_baseline.py.
@@ -71,17 +71,12 @@ class Comparison:
         if "cluster" in parts:
             for side in self._sides:
                 self._run_cluster(side)
-        if "full" in parts or "idle" in parts:
-            began = time.monotonic()
-            with ExitStack() as cleanup:
-                swarms = self._start_full_swarms(cleanup) if "full" in parts else {}
-                machines = self._start_idle_machines(cleanup) if "idle" in parts else {}
-                if swarms or machines:
-                    self._measure_idle(swarms, machines)
-                for side, (swarm, full) in swarms.items():
-                    with self._recording(side, "full"):
-                        self._add_rows(side, full_swarm.everyday_rows(swarm, full))
-            note(f"the parts with idle nodes took {time.monotonic() - began:.0f} s")
+        for part, run in (("full", self._run_full), ("idle", self._run_idle)):
+            if part in parts:
+                began = time.monotonic()
+                with ExitStack() as cleanup:
+                    run(cleanup)
+                note(f"{part}: took {time.monotonic() - began:.0f} s")
 
     def _run_cluster(self, side: str) -> None:
         began = time.monotonic()
@@ -114,7 +109,7 @@ class Comparison:
 
     def _start_idle_machines(self, cleanup: ExitStack) -> dict[str, Cluster]:
         machines = {}
-        for side in reversed(self._sides):
+        for side in (side for side in reversed(self._sides) if side != "clear"):
             with self._recording(side, "idle"), ExitStack() as on_failure:
                 cluster = new_cluster(side)
                 on_failure.callback(cluster.down)
@@ -124,29 +119,36 @@ class Comparison:
                 machines[side] = cluster
         return machines
 
-    def _measure_idle(self, swarms: FullSwarms, machines: dict[str, Cluster]) -> None:
-        """Let the tasks of both parts age together."""
+    def _run_full(self, cleanup: ExitStack) -> None:
+        if not (swarms := self._start_full_swarms(cleanup)):
+            return
         labs = [swarm.lab for swarm, _ in swarms.values()]
         for side, (_, full) in swarms.items():
             with self._recording(side, "full"):
                 full.add_checked(full_swarm.CHECKED_SERVICES)
-        note(f"waiting {workload.IDLE_AGE} s for the tasks to age")
-        time.sleep(workload.IDLE_AGE)
-        with_checks = []
-        if swarms:
-            with_checks = full_swarm.idle_percents(labs)
-            for side, (swarm, full) in swarms.items():
-                with self._recording(side, "full"):
-                    full.remove_checked(full_swarm.CHECKED_SERVICES)
-                    full_swarm.await_containers(swarm, (full_swarm.SERVICES + 1) * full_swarm.REPLICAS)
-            time.sleep(full_swarm.REST)
+        workload.let_tasks_age()
+        with_checks = full_swarm.idle_percents(labs)
+        for side, (swarm, full) in swarms.items():
+            with self._recording(side, "full"):
+                full.remove_checked(full_swarm.CHECKED_SERVICES)
+                full_swarm.await_containers(swarm, (full_swarm.SERVICES + 1) * full_swarm.REPLICAS)
+        time.sleep(full_swarm.REST)
+        for side, checked, idle in zip(swarms, with_checks, full_swarm.idle_percents(labs), strict=True):
+            self._add(side, "full_idle_processor", idle)
+            self._add(side, "full_checks_processor", checked - idle)
+        for side, (swarm, full) in swarms.items():
+            with self._recording(side, "full"):
+                self._add_rows(side, full_swarm.everyday_rows(swarm, full))
+
+    def _run_idle(self, cleanup: ExitStack) -> None:
+        if not (machines := self._start_idle_machines(cleanup)):
+            return
+        workload.let_tasks_age()
         windows = {}
         for side, cluster in machines.items():
             with self._recording(side, "idle"):
                 windows[side] = idle_machine.Window(cluster)
-        for side, checked, idle in zip(swarms, with_checks, full_swarm.idle_percents(labs), strict=True):
-            self._add(side, "full_idle_processor", idle)
-            self._add(side, "full_checks_processor", checked - idle)
+        time.sleep(full_swarm.IDLE_WINDOW)
         for side, window in windows.items():
             with self._recording(side, "idle"):
                 self._add_rows(side, iter(window.rows().items()))

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from bench.comparison import usage
+from bench.notes import note
 from bench.processor import lab_seconds
 from flota.base import linux_calls
 from flota.lab import Lab
@@ -105,6 +106,11 @@ class Swarm(Cluster, Protocol):
 def lab_name(letter: str) -> str:
     """Return a name that no other lab has, because several run at the same time."""
     return f"{letter}{os.getpid()}-{next(_lab_numbers)}"
+
+
+def let_tasks_age() -> None:
+    note(f"waiting {IDLE_AGE} s for the tasks to age")
+    time.sleep(IDLE_AGE)
 
 
 def form(swarm: Swarm, managers: int) -> None:
