@@ -37,7 +37,7 @@ from flota.worker.runtime.configuration.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, BadProgram, Container, ContainerError
 from flota.worker.runtime.execution import entrypoint, monitor, start_failures
 from flota.worker.runtime.execution.monitor import Record
-from flota.worker.runtime.execution.oci import Program
+from flota.worker.runtime.execution.oci import NO_REASON, Program
 from flota.worker.runtime.filesystem import (
     engine_socket,
     mount_points,
@@ -138,11 +138,12 @@ class Maker:
             record = await monitor.launch(order, self.machine().conmon, self.program, place, limit=_CREATE_LIMIT)
         except BadProgram as error:
             raise (fault or error).with_traceback(None) from None
-        except ContainerError:
-            # If conmon cannot start the runtime, it exits without a message.
+        except ContainerError as error:
             limits = [process_limits.of_kernel(), *process_limits.of_groups(self.cgroups.limiting_processes())]
             if why := process_limits.why_exhausted(limits):
-                raise ContainerError(f"the container could not be created: {why}") from None
+                # If conmon cannot start the runtime, it exits without a message. Any message may have another cause.
+                text = str(error)
+                raise ContainerError(text.replace(NO_REASON, why) if NO_REASON in text else f"{text}; {why}") from None
             raise
         record.write(paths.bundle)
         self.filters.learn(config, container.id)

@@ -178,9 +178,10 @@ async def test_a_node_at_its_limit_of_processes_names_the_limit(world: RuntimeHo
     try:
         with pytest.raises(ContainerError, match=f"at its limit of 1 processes and threads .{limit}.$"):
             await running(runtime, world.container("sleep", "1000"))
-        await asyncio.to_thread(limit.write_text, "100")
-        with pytest.raises(BadContainer, match="there is no sysctl"):
-            await running(runtime, world.container("sleep", "1000", sysctls={"net.ipv4.missing": "1"}))
+        for maximum, text in (("15", "there is no sysctl .*; the node is at its limit"), ("100", "no sysctl [^;]*$")):
+            await asyncio.to_thread(limit.write_text, maximum)
+            with pytest.raises(ContainerError, match=text):
+                await running(runtime, world.container("sleep", "1000", sysctls={"net.ipv4.missing": "1"}))
     finally:
         await asyncio.to_thread(limit.write_text, "max")
 

@@ -49,6 +49,7 @@ _CONTAINERS_FAULT = re.compile(
     + _NOT_EXECUTABLE.pattern,
     re.IGNORECASE,
 )
+NO_REASON = "the runtime printed no reason"
 # Texts of temporary errors. After any other runtime error, a retry does not help.
 _TEMPORARY = (
     "resource temporarily unavailable",
@@ -242,7 +243,7 @@ class Program:
 def error_from(output: str) -> ContainerError:
     """The error for a failure of the program, from its output."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
-    text = lines[-1] if lines else "the runtime printed no reason"
+    text = lines[-1] if lines else NO_REASON
     if _NOT_EXECUTABLE.search(text):
         text = "the file of the program to run has no permission to be executed (chmod +x), or its mount is noexec"
         return BadProgram(f"the container could not be created: {text}", "has no permission to be executed")
