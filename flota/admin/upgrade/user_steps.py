@@ -52,7 +52,7 @@ def _blocked_failovers(specs: Sequence[ServiceSpec]) -> Iterator[str]:
             unless = "" if claims.volumes else ", unless that is on a network file system"
             yield (
                 f"volume {volume} does not fail over to its copy, because service {spec.annotations.name} also needs "
-                f"{left}{unless}; if it can do without, {_to_let_it_leave(spec)}"
+                f"{left}{unless}; if it can do without, {failover.CREATE_PATH}, and run: {_to_let_it_leave(spec)}"
             )
 
 
@@ -81,10 +81,9 @@ def _shared_bind_sources(spec: ServiceSpec, replicas: Sequence[Task]) -> Iterato
         yield (
             f"the replicas of service {spec.annotations.name} share the bind source {', '.join(paths)} on one node. "
             "They will stay there, also in a drain, unless that is on a network file system; "
-            f"if the files are disposable, {_to_let_it_leave(spec)}"
+            f"if the files are disposable, create the path on the other nodes, and run: {_to_let_it_leave(spec)}"
         )
 
 
 def _to_let_it_leave(spec: ServiceSpec) -> str:
-    name = shell_words(spec.annotations.name)
-    return f"{failover.CREATE_PATH}, and run: flota service update --lost-after 15s {name}"
+    return f"flota service update --lost-after 15s {shell_words(spec.annotations.name)}"

@@ -27,7 +27,8 @@ def test_replicas_that_write_to_one_directory_of_a_node_are_named(mount, nodes, 
         for slot, node in enumerate(nodes, 1)
     ]
     steps = list(user_steps([Service(id="s", spec=spec | rest)], tasks, []))
-    assert [step.rpartition(": ")[2] for step in steps] == ["flota service update --lost-after 15s web"] * is_named
+    remedy = "create the path on the other nodes, and run: flota service update --lost-after 15s web"
+    assert [step.partition("disposable, ")[2] for step in steps] == [remedy] * is_named
 
 
 @pytest.mark.parametrize(("name", "is_named"), [("web.saved-20270101-120000-ab12", True), ("saved-games", False)])
