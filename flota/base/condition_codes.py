@@ -50,15 +50,15 @@ class Code(StrEnum):
         "node",
         "{subject} keeps failing: {cause}",
         "on {node}: journalctl -u flota",
-        meaning="A background loop or a child process of a node keeps failing, or a write to its disk does. A fault "
-        "that only a newer release of flota knows has this code too.",
+        meaning="A background loop or a child process of a node keeps failing, or a write to its disk does. The "
+        "leader also uses this code for a fault that a node reports and the leader's release does not know.",
     )  # fmt: skip
     CERTIFICATE_NOT_RENEWED = "node-certificate-not-renewed", Listing(
         "certificate",
         "{subject}: {cause}",
         "on {node}: journalctl -u flota; remove the cause, and the node tries again",
         meaning="A node keeps failing to renew or store its certificate, or one of its ports presents a certificate "
-        "with less than 5 % of its lifetime left. Other nodes refuse it once that has expired.",
+        "with less than 5 % of its lifetime left. Other nodes refuse the node once the certificate has expired.",
         remedy="Check the node's log, disk and clock. If a port presents an old certificate, restart flota there.",
     )  # fmt: skip
     IMAGE_TRANSFER_STALLED = "image-transfer-stalled", Listing(
@@ -88,8 +88,9 @@ class Code(StrEnum):
         "node",
         "the swarm may lack changes from its former log {subject}: {cause}",
         "repeat any missing changes; then on {node}: rm -r {subject}",
-        meaning="A manager has given up a log that conflicts with the others', usually after the [restore of a "
-        "snapshot](restore-a-snapshot.md#three-managers). The swarm lacks the changes that only that log holds.",
+        meaning="A manager has stopped using its Raft log, which conflicts with the other managers' logs. That "
+        "usually happens after the [restore of a snapshot](restore-a-snapshot.md#three-managers). The swarm lacks the "
+        "changes that only that log holds.",
     )  # fmt: skip
     MANAGER_HUNG = "manager-hung", Listing(
         "node",
@@ -136,9 +137,9 @@ class Code(StrEnum):
         "Docker's container {subject} writes to {cause}",
         "on {node}: docker update --restart no {subject} && docker stop {subject}; then check the data",
         meaning="A running container of Docker may write to a folder to which a task on that machine may write too. "
-        "Two database servers on one folder lose committed data. It is advice if the container mounts only a part of "
-        "a folder that was not [taken over](take-over.md). flota asks only the Docker at `/run/docker.sock`, and "
-        "ignores mounts of directories above the folder.",
+        "Two database servers on one folder lose committed data. The problem is only advice if the container mounts "
+        "only a part of a folder that was not [taken over](take-over.md). flota asks only the Docker at "
+        "`/run/docker.sock`, and ignores mounts of directories above the folder.",
         remedy="Stop Docker's container and whatever has started it, and check the data. If both are meant to "
         "share the folder, mount it read-only in one of them, or acknowledge the problem.",
         is_critical=True,

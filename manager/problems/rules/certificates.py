@@ -35,8 +35,8 @@ EXPIRES = Code(
     "certificate-expires",
     "certificate",
     WARNING,
-    meaning="The last certificate of a route's host expires within a quarter of its lifetime, and within 21 days. "
-    "An expired certificate that no route needs is advice.",
+    meaning="The longest-lasting certificate of a route's host expires within a quarter of its lifetime, and within "
+    "21 days. For an expired certificate that no route needs, this is only advice.",
     remedy="[Store a new certificate](certificates.md#your-own-certificates). If it comes from an ACME server, "
     "`certificate-missing` says why it is not renewed.",
     delay=60,
@@ -54,8 +54,8 @@ MISSING = Code(
     "certificate-missing",
     "certificate",
     WARNING,
-    meaning="The swarm cannot get or renew the certificate of a host, or HAProxy refuses a certificate. It is critical "
-    "for the dashboard, which does not answer without one.",
+    meaning="The swarm cannot get or renew the certificate of a host, or HAProxy refuses a certificate. It is "
+    "critical for the dashboard, which does not answer without a certificate.",
     remedy="Usually the host's DNS record does not lead to the swarm. Correct it, and run `flota route retry HOST`.",
     delay=60,
 )

@@ -16,8 +16,8 @@ UPDATE_FAILED = Code(
     "update-failed",
     "deploy",
     WARNING,
-    meaning="The last update of a service has failed, and was paused or rolled back. A rollback by hand is no "
-    "failure. The problem clears when a later update completes.",
+    meaning="The last update of a service has failed, and was paused or rolled back. A rollback by hand does not "
+    "count as a failure. The problem clears when a later update completes.",
     remedy="[Resume it, or roll it back](../guides/rollback.md).",
     short_id=True,
 )
@@ -39,8 +39,8 @@ COMMIT_PARTIAL = Code(
     "commit-partial",
     "deploy",
     WARNING,
-    meaning="A commit has left services [rolled back](git.md#after-a-rollback), so the stack runs a mix that no "
-    "commit describes.",
+    meaning="A commit has left services [rolled back](git.md#after-a-rollback), so the stack runs versions from "
+    "several commits.",
     remedy="Run `flota stack sync STACK`. To keep the old version, revert its change in the repository.",
 )
 RELEASE_HELD = Code(
@@ -63,8 +63,8 @@ VARIABLE_UNSET = Code(
     "variable-unset",
     "deploy",
     WARNING,
-    meaning="A stack runs with an empty value for a variable that is not set. Its last revision already did; "
-    "any other unset variable fails a deploy or commit.",
+    meaning="A stack runs with an empty value for a variable that is not set. The deploy was accepted because the "
+    "previous revision had the same fault. A newly unset variable fails a deploy or commit.",
     remedy="Set the variable, or write `${NAME:-}` in the file, and deploy again.",
     short_id=True,
 )

@@ -22,7 +22,7 @@ CLOSED = Code(
     FIREWALL_CLOSED_CODE,
     "network",
     ADVICE,
-    meaning="A node's [firewall](host.md#firewalls) keeps outside clients from a published port, or from a port of the "
+    meaning="A node's [firewall](host.md#firewalls) blocks outside clients of a published port, or of a port of the "
     "reverse proxy.",
 )
 BYPASSED = Code(

@@ -43,9 +43,10 @@ CONFLICT = Code(
     "port-conflict",
     "network",
     WARNING,
-    meaning="A program of a node listens on a port that a service publishes there, or that the reverse proxy had "
-    "first. The port hides that program from its clients. [SSH keeps its port](networks.md#ports-that-a-node-needs), "
-    "so that the service is unreachable there. flota also serves a port that Docker publishes too.",
+    meaning="A program on a node listens on a port that a service publishes there, or that the reverse proxy already "
+    "used. Clients then reach the service instead of that program. The exception is [SSH, which keeps its "
+    "port](networks.md#ports-that-a-node-needs) and hides the service. If Docker publishes the same port, flota "
+    "serves it.",
 )
 SUBNET_CONFLICT = Code(
     SUBNET_CONFLICT_CODE,

@@ -57,7 +57,7 @@ DIVERGED = Code(
     meaning="A manager's log conflicts with the leader's and it has not caught up by itself, or its state differs "
     "from that of the other managers.",
     remedy="Demote it, and promote it again once it is a worker; it then gets a new copy of the state. To keep its "
-    "state too, first copy its `/var/lib/flota/raft`.",
+    "present state, first copy its `/var/lib/flota/raft`.",
     grace=20,
 )
 SLOW_DISK = Code(

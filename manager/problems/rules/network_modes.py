@@ -24,9 +24,9 @@ IGNORED = Code(
     "network-mode-ignored",
     "deploy",
     WARNING,
-    meaning="A service has `network_mode: service:…` or `container:…`, which has no effect. "
-    "Its traffic does not pass through the other container, such as a VPN, and they do not share `localhost`. "
-    "As advice: release 0.3.0 ignored the service's `network_mode`, and the next deploy or commit applies `none`.",
+    meaning="A service has `network_mode: service:…` or `container:…`, which has no effect. Its traffic does not pass "
+    "through the other container, such as a VPN, and they do not share `localhost`. The code also appears as advice "
+    "if release 0.3.0 ignored a service's `network_mode: none`, which the next deploy or commit will apply.",
     remedy="Run both programs in one service, or remove the key. Then deploy the stack again.",
 )
 

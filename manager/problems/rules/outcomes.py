@@ -22,8 +22,8 @@ ROUTE_FAILING = Code(
     conditions.Code.ROUTE_FAILING.value,
     "route",
     CRITICAL,
-    meaning="At least half of an HTTP route's requests through one node keep [failing](alarms.md#failed-requests). A "
-    "few failed requests are not enough. [Short outages add up](alarms.md#short-outages).",
+    meaning="At least half of an HTTP route's requests through one node keep [failing](alarms.md#failed-requests). "
+    "[Short outages add up](alarms.md#short-outages).",
     remedy="Check the service's log, and the route's port and protocol. For long polls, give the route a longer "
     "`timeout=`.",
 )
@@ -40,7 +40,7 @@ OOM_KILLS = Code(
     "replicas",
     WARNING,
     meaning="The kernel has killed three processes of a task for lack of memory within ten minutes, and the task "
-    "still runs. A task whose main process is killed has `service-crashing`.",
+    "still runs. Kills of the main process are reported as `service-crashing` instead.",
     remedy="Raise `--limit-memory`, or `--reserve-memory` if the node is full.",
 )
 NAME_SERVER_DOWN = Code(

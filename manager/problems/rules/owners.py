@@ -17,7 +17,8 @@ OWNER_LOST = Code(
     "swarm",
     WARNING,
     meaning="A schedule, followed stack, followed image or webhook no longer runs, because its owner was removed or "
-    "has lost a right that it needs. Also listed for a notifier whose admin was removed under release 0.2.0.",
+    "has lost a right that it needs. The problem is also listed for a notifier whose admin was removed under release "
+    "0.2.0.",
     remedy="Give the [owner](roles.md#owners) the right back, or run `flota user transfer OWNER USER`. Create a "
     "webhook or a notifier again.",
 )

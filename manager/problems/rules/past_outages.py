@@ -22,7 +22,7 @@ LEADER_OUTAGE = Code(
     "swarm",
     WARNING,
     meaning="The managers had no leader for 30 seconds or more, so nothing was changed, replaced or reported. The "
-    "next leader lists this for ten minutes.",
+    "next leader lists this problem for ten minutes.",
 )
 LEASE_EXPIRED = Code(
     "task-lease-expired",

@@ -37,8 +37,10 @@ CONCENTRATED = Code(
     ADVICE,
     meaning="The loss of one node would stop all replicas of a service, or leave no majority of replicas that have "
     "their own volumes, although the nodes allow a placement without this risk. A [quorum](quorums.md) with a "
-    "majority on one of several nodes is always listed, and as a warning if it is declared.",
-    remedy="Run `flota service rebalance SERVICE`. For replicas with volumes, it prints the `volume move` commands.",
+    "majority on one of several nodes is always listed. If you have declared it with `--quorum`, the problem is a "
+    "warning.",
+    remedy="Run `flota service rebalance SERVICE`. For replicas with volumes, that command prints the `volume move` "
+    "commands.",
     grace=5,
 )
 AFFINITY = Code(

@@ -22,7 +22,7 @@ REBOOT_FAILED = Code(
     CRITICAL,
     meaning="A [rolling reboot](reboots.md#failures) has stopped at a node. No other node is rebooted until that one "
     "is back or removed.",
-    remedy="`flota node reboot NODE` tries again, and `flota node reboot --cancel NODE` goes without it.",
+    remedy="`flota node reboot NODE` tries again, and `flota node reboot --cancel NODE` skips the node.",
 )
 
 

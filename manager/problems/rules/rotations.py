@@ -47,7 +47,7 @@ BACKUP_KEY = Code(
     "backup-password-unfinished",
     "backup",
     WARNING,
-    meaning="A change of a backup target's password has not ended. Backups work, but the old password may open them.",
+    meaning="A change of a backup target's password is unfinished. Backups work, but the old password may open them.",
     remedy="Repeat the change. If the target allows no deletions, remove the old keys with restic, and then the old "
     "secret.",
     admin_only=True,

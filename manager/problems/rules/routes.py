@@ -41,9 +41,9 @@ NO_BACKEND = Code(
     "route-no-backend",
     "route",
     CRITICAL,
-    meaning="A route answers 503 although its service lacks no task: no task listens on the route's port, the service "
-    "is scaled to zero, or its tasks have completed. It is a warning if some tasks do listen, or if the service is "
-    "scaled to zero. A service that is stopped or asleep is not reported.",
+    meaning="A route answers 503 although its service has all its tasks: no task listens on the route's port, the "
+    "service is scaled to zero, or its tasks have completed. It is a warning if some tasks do listen, or if the "
+    "service is scaled to zero. A service that is stopped or asleep is not reported.",
     remedy="Name the program's port in the route, and have the program listen on 0.0.0.0. Scale the service up, or "
     "stop it.",
     delay=30,
@@ -61,9 +61,9 @@ PROXY_DOWN = Code(
     "proxy-down",
     "route",
     CRITICAL,
-    meaning="A node's reverse proxy does not answer, or cannot pass the dashboard's requests to a manager. Or "
-    "`--front-door-constraint` excludes all running nodes, or the holder of a floating address. It is a warning if "
-    "HTTPS works, and another program has port 80.",
+    meaning="A node's reverse proxy does not answer, or cannot pass the dashboard's requests to a manager. The "
+    "problem is also listed if `--front-door-constraint` excludes all running nodes, or the holder of a floating "
+    "address. It is a warning if HTTPS works, and another program has port 80.",
     remedy="Usually HAProxy is not installed, or another program has port 80 or 443. If HAProxy hangs, end its "
     "process, and flota starts a new one.",
 )

@@ -16,7 +16,7 @@ SOURCE_UNREADABLE = Code(
     "deploy",
     WARNING,
     meaning="The leader cannot read the repository that a stack follows, or the image that a service follows. New "
-    "versions are not deployed. Polling resumes by itself, and keeps changes by hand.",
+    "versions are not deployed. The leader keeps retrying, and changes by hand stay in place.",
     delay=900,
     short_id=True,
 )

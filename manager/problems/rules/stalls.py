@@ -64,7 +64,7 @@ DRAIN_STALLED = Code(
     "drain-stalled",
     "node",
     WARNING,
-    meaning="A drained node still runs tasks, and none of them is leaving it. Copying a volume and waiting for a stop "
+    meaning="A drained node still runs tasks, and none of them is moving. Copying a volume and waiting for a stop "
     "grace period count as progress.",
     grace=STALL_TIMEOUT,
 )

@@ -16,9 +16,9 @@ STANDBY_CANNOT_START = Code(
     "standby-cannot-start",
     "copies",
     WARNING,
-    meaning="A node keeps a copy of a service's volume, but the service could not start there after a failover. The "
-    "node gets the image neither from another node nor from the registry, is not active, is excluded by the service's "
-    "placement, or is smaller than its reservations. For a node that is not active, the problem stays pending.",
+    meaning="A node keeps a copy of a service's volume, but the service could not start there after a failover. "
+    "Either the node cannot get the image, is not active, is excluded by the service's placement, or is too small for "
+    "the service's reservations. For a node that is not active, the problem stays pending.",
     remedy="For an expired login, run `flota login` and `flota service update --with-registry-auth SERVICE`.",
     # A node that is failing causes errors before it is known to be down.
     delay=30,

@@ -16,9 +16,9 @@ NOT_APPLIED = Code(
     "file-not-applied",
     "deploy",
     WARNING,
-    meaning="A stack runs without a protection or a key that its files ask for, or mounts an `external` volume that "
-    "no node had. Its deploy [was not refused](compose.md#what-a-deploy-refuses) because the previous revision had "
-    "the same fault.",
+    meaning="A stack runs without a setting that its files ask for, such as a network's encryption, or mounts an "
+    "`external` volume that no node had. Its deploy [was not refused](compose.md#what-a-deploy-refuses) because the "
+    "previous revision had the same fault.",
 )
 
 

@@ -28,7 +28,8 @@ LOST = Code(
     "volume-lost",
     "copies",
     WARNING,
-    meaning="A task waits because the node of its volume was removed, no longer has the volume, or cannot write.",
+    meaning="A task waits because the node of its volume was removed, no longer has the volume, or cannot write to "
+    "its disk.",
     remedy="Mount the node's disk, promote a copy, or restore a backup.",
 )
 STORAGE_CHANGED = Code(
@@ -65,9 +66,9 @@ ANONYMOUS = Code(
     "volume-anonymous",
     "copies",
     ADVICE,
-    meaning="A task that runs beside others has written to its [own copy of shipped "
-    "files](storage.md#tasks-side-by-side). Other tasks do not see those writes. When it ends, its node keeps them "
-    "in a saved volume.",
+    meaning="One of several tasks of a service has written to its [own copy of shipped "
+    "files](storage.md#tasks-side-by-side). Other tasks do not see those writes. When it ends, its node keeps them in "
+    "a saved volume.",
     remedy="Mount a named volume at that folder, or a tmpfs if the files are disposable.",
 )
 SPLIT = Code(
@@ -94,8 +95,8 @@ BIND_SOURCE_MISSING = Code(
     WARNING,
     meaning="A writer of a bind mount, or of a volume whose `device` is a path, waits for the node that has its "
     "files. That node is unreachable, or the task cannot run there.",
-    remedy="Make that node available, or [let the task move](volumes.md#bind-mounts-with-data). If you name another "
-    "node in a constraint, also drain an unreachable former node.",
+    remedy="Make that node available, or [let the task move](volumes.md#bind-mounts-with-data). If you move the task "
+    "with a constraint while its node is unreachable, also drain that node.",
 )
 FAILOVER_BLOCKED = Code(
     "failover-blocked",

@@ -33,8 +33,8 @@ HOME_BEHIND = Code(
     "volume-home-behind",
     "copies",
     CRITICAL,
-    meaning="Another node has a state of a volume that its home lacks, as after the "
-    "[restore of a snapshot](restore-a-snapshot.md). The service may be running on old data.",
+    meaning="Another node has newer data of a volume than its home, as after the [restore of a "
+    "snapshot](restore-a-snapshot.md). The service may be running on old data.",
 )
 WENT_BACK = Code(
     "volume-went-back",
@@ -42,7 +42,7 @@ WENT_BACK = Code(
     WARNING,
     meaning="The home of a volume with `on-loss=copy` was [restored from a snapshot](restore-a-snapshot.md). No node "
     "had a later state, so the service has started without the writes since then. This is listed for a week.",
-    remedy="If a backup is later than the snapshot, restore it.",
+    remedy="If a backup is newer than the snapshot, restore it.",
 )
 STATE_KEPT = Code(
     "volume-state-kept",

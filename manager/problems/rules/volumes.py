@@ -70,16 +70,17 @@ BACKUP_FAILED = Code(
     "backup-failed",
     "backup",
     CRITICAL,
-    meaning="The last backup of a volume or of the swarm has failed, or its repository is not at the target. It is a "
-    "warning if only a backup after a change has failed, or if the default backup of the swarm has never worked.",
+    meaning="The last backup of a volume or of the swarm has failed, or its repository is not at the target. It is "
+    "only a warning if the failed backup was the extra one after a change of the swarm, or if the swarm's default "
+    "backup plan has never succeeded.",
     short_id=True,
 )
 BACKUP_DAMAGED = Code(
     "backup-damaged",
     "backup",
     CRITICAL,
-    meaning="A repository has failed its check. Later backups share its data, so they may not restore either. No "
-    "retention is applied until a check of all data passes.",
+    meaning="A repository has failed its check. Later backups reuse the repository's data, so they may be damaged "
+    "too. No retention is applied until a check of all data passes.",
     remedy="Repair the repository with restic, or move it away. Then run the printed command.",
     short_id=True,
 )
@@ -87,8 +88,8 @@ BACKUP_UNREADABLE = Code(
     "backup-unreadable",
     "backup",
     WARNING,
-    meaning="A target has a backup that restic cannot read. It may be the newest, so a restore or a recovery asks "
-    "which backup to use. New backups are made, but the repository is not checked, and no backup expires.",
+    meaning="A target has a backup that restic cannot read. That backup may be the newest, so a restore or a recovery "
+    "asks which backup to use. New backups are made, but the repository is not checked, and no backup expires.",
     remedy="Make a backup. If the problem stays, remove the unreadable backup with the printed command.",
 )
 BACKUP_NOT_EXPIRED = Code(
@@ -104,16 +105,16 @@ BACKUP_TEST_FAILED = Code(
     "backup-restore-failed",
     "backup",
     CRITICAL,
-    meaning="The last restore test of a volume's backup has failed, or no node could run it. The service may not come "
-    "back from its backups.",
+    meaning="The last restore test of a volume's backup has failed, or no node could run it. The backups may be "
+    "unusable.",
     remedy="Make a new backup if the data was at fault, and [pass a test](backups.md#test-results).",
 )
 COPY_TEST_FAILED = Code(
     "volume-copy-test-failed",
     "copies",
     WARNING,
-    meaning="The last restore test of a volume's copy has failed. The service may not come back after a promotion. "
-    "Only a test that passes clears the problem.",
+    meaning="The last restore test of a volume's copy has failed. The service may fail to start on that copy. Only a "
+    "test that passes clears the problem.",
 )
 BACKUP_SHRUNK = Code(
     "backup-shrunk",
@@ -142,7 +143,7 @@ BACKUP_WARNING = Code(
     "backup",
     ADVICE,
     meaning="The last backup has a warning, for example because it is empty or files changed while they were read. "
-    "The next backup without one ends the problem.",
+    "The next backup without a warning clears the problem.",
 )
 SWARM_BACKUP_MISSING = Code(
     "swarm-backup-missing",
