@@ -71,6 +71,9 @@ def about_closed_ports(service: Service, slots: Iterable[Slot], nodes: Nodes) ->
 
 def about_dead_paths(tasks: Iterable[Task], nodes: Iterable[Node]) -> Iterator[str]:
     """Yield one warning if tasks with a network run at an end of a path that one of its nodes reports as dead."""
+    nodes = list(nodes)
+    if not any(condition.code == _PATH_LOSS for node in nodes for condition in node.description.conditions):
+        return
     running = [task for task in tasks if is_wanted(task) and task.status.state == TaskState.TASK_STATE_RUNNING]
     # The leader's time at the end of the change. A client's own clock may differ from it.
     now = max((task.status.applied_at.ToNanoseconds() for task in running), default=0) / NANO
