@@ -267,8 +267,8 @@ async def _wait_for_restart(session: Session, service_ids: Sequence[str]) -> Non
 async def verify(session: Session, volume: str, target: str, node: str, command: str, form: str | None) -> None:
     """Test that VOLUME's service starts from the newest backup. The service and its volumes are not touched.
 
-    The backup and the others of its set are restored into scratch space. The service's image runs on them without a
-    network, and must pass its health check and the command. Everything is removed afterwards.
+    All volumes of the backup's set are restored into scratch space. A container of the service runs on that data
+    without a network. Its health check and --command must pass. Everything is removed afterwards.
     """
     location = await _location(session, target, volume, node)
     answer = await session.backups.VerifyBackup(VerifyRequest(location=location, command=command))
