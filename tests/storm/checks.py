@@ -205,8 +205,8 @@ def is_excused(record, request):
     edges = [edge for event in record.events if event.disturbs for edge in (event.began, event.ended)]
     if request.node in away or any(edge <= request.ended and request.began <= edge + FAULT_SECONDS for edge in edges):
         return True
-    # Without managers, no task can start on the remaining nodes.
-    blackouts = (event.began for event in during if event.powerless and request.node in event.silent)
+    # Without a leader, no task can start on the remaining nodes.
+    blackouts = (one.began for one in during if one.powerless and (one.ends_quorum or request.node in one.silent))
     served_at = min([request.began - _LAG, *blackouts])
     runs = [run for run in record.runs_of(WEB.name) if run.serves(served_at)]
     return bool(runs) and all(run.node in away for run in runs)

@@ -109,7 +109,7 @@ def blackout(storm):
 
 def lost_quorum(storm):
     nodes = sorted(storm.random.sample(storm.managers, 2))
-    with storm.fault(f"{' and '.join(nodes)} lose power for 25 s", nodes, powerless=tuple(nodes)):
+    with storm.fault(f"{' and '.join(nodes)} lose power for 25 s", nodes, powerless=tuple(nodes), ends_quorum=True):
         storm.machines.power_off(*nodes)
         time.sleep(10)
         crash(storm)

@@ -13,6 +13,8 @@ from flota.lab import cgroups, layout, network
 _ALLOWED_GROWTH = {"descriptors": 40, "threads": 60, "MiB of memory": 100}
 # The first network with IPv6, such as ingress, turns on IPv6 forwarding. One rule limits it until the node leaves.
 _ALLOWED_GROWTH["firewall rules of table flota-gate"] = 1
+# It has one element while the knocks of a neighbour arrive.
+_ALLOWED_GROWTH["firewall elements of set heard"] = 1
 _ID = re.compile(r"[0-9a-z]{25,}")
 _PROCESS = re.compile(rb"\0-m\0flota\.(node|worker|manager)\0")
 

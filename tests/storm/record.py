@@ -57,6 +57,8 @@ class Event:
     away: tuple[str, ...] = ()
     # Nodes that lose power when the event begins.
     powerless: tuple[str, ...] = ()
+    # Whether the remaining managers lack a quorum meanwhile.
+    ends_quorum: bool = False
     # Nodes whose containers flota was asked to move.
     drained: tuple[str, ...] = ()
     # Whether requests may fail in the seconds after the event begins and ends. False for planned work.

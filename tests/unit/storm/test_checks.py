@@ -36,6 +36,7 @@ ROLLED_BACK = Deploy("web", "v0", False, 0, 30, "rollback_completed")
 SUCCEEDED = run("job1.0", started=38.0, ended=43.0, status=0)
 BLACKOUT = Event("blackout", 50.0, 70.0, silent=("w1", "w2"), away=("w1",), powerless=("w1",))
 ONE_NODE_OFF = Event("power", 50.0, 70.0, silent=("w1",), away=("w1",), powerless=("w1",))
+NO_QUORUM = Event("quorum", 50.0, 70.0, silent=("w1",), away=("w1",), powerless=("w1",), ends_quorum=True)
 KILLED, LATE = run("web.1", ended=50.5), [Request("w2", 60.0, 65.0, "timed out")]
 AT_THE_CUT, BEFORE_THE_CUT = (Deploy("agent", "broken", True, began, began + 8) for began in (38.0, 30.0))
 CASES = [
@@ -46,6 +47,8 @@ CASES = [
     (checks.requests_failed, 0, record(KILLED, requests=LATE, events=[BLACKOUT])),
     (checks.requests_failed, 1, record(KILLED, run("web.2", "w3"), requests=LATE, events=[BLACKOUT])),
     (checks.requests_failed, 1, record(KILLED, requests=LATE, events=[ONE_NODE_OFF])),
+    (checks.requests_failed, 0, record(KILLED, requests=LATE, events=[NO_QUORUM])),
+    (checks.requests_failed, 1, record(KILLED, run("web.2", "w3"), requests=LATE, events=[NO_QUORUM])),
     (checks.stopped_without_need, 1, record(stopped("agent.0"), run("agent.0", "w2"), events=[cut(10)])),
     (checks.stopped_without_need, 0, record(stopped("agent.0"), events=[DRAIN])),
     (checks.stopped_without_need, 1, record(stopped("web.1"), run("web.2"), events=[DRAIN])),
