@@ -18,6 +18,8 @@ from flota.v1.dispatcher_pb2 import NetworkPeer
 type Peers = Mapping[str, Mapping[str, NetworkPeer]]
 # Whether the end of a task may be left to the managers, which would report it at once.
 type IsReported = Callable[[NetworkPeer], bool]
+# (network ID, node ID). An encrypted network has tunnels of its own, so one network can fail while another works.
+type _Path = tuple[str, str]
 
 # The number of consecutive unanswered probes after which a task is suspected.
 MISSES = 3
@@ -40,8 +42,8 @@ class Suspicion:
         self._misses: dict[Place, int] = {}
         # The tasks that have answered, with the cycle of their last answer.
         self._answered_in: dict[Place, int] = {}
-        # The nodes on which a task has missed MISSES probes since the last answer from there.
-        self._unanswering: set[str] = set()
+        # The paths on which a task has missed MISSES probes since the last answer.
+        self._dead_paths: set[_Path] = set()
         self._cycle = 0
         # The tasks that were left out of this cycle, by the task that was probed in their place.
         self._represented: dict[Place, list[Place]] = {}
@@ -91,29 +93,29 @@ class Suspicion:
             misses = self._misses.pop(place, 0)
             if answered:
                 self._answered_in[place] = self._cycle
-                answering.add(peer.node_id)
+                answering.add(_path_to(peer))
             else:
                 self._misses[place] = misses + 1
                 if misses + 1 < MISSES:
                     self._urgent[place] = None
                 elif not self._may_ignore_probes(place, peer):
-                    self._unanswering.add(peer.node_id)
+                    self._dead_paths.add(_path_to(peer))
                 # They share the miss, so that the tasks of a dead node are suspected as early as if all were probed.
                 for other in self._represented.pop(place, ()):
                     self._misses.setdefault(other, 1)
                     self._urgent[other] = None
             if answered == bool(misses):
                 changed_nodes.add((peer.node_id, answered))
-        self._unanswering -= answering
+        self._dead_paths -= answering
         if changed_nodes:
             self._probe_neighbours(peers, changed_nodes)
 
     def inherit_misses(self, peers: Iterable[NetworkPeer]) -> bool:
-        """Count new ready tasks on nodes that do not answer as unreachable, until their own first answer.
+        """Count new ready tasks behind dead paths as unreachable, until their own first answer.
 
         Otherwise each would get requests until it had missed MISSES probes. Returns whether there is such a task.
         """
-        places = ((peer.network_id, peer.task_id) for peer in peers if peer.node_id in self._unanswering)
+        places = ((peer.network_id, peer.task_id) for peer in peers if _path_to(peer) in self._dead_paths)
         new = [place for place in places if place not in self._answered_in and place not in self._misses]
         self._misses |= dict.fromkeys(new, MISSES)
         self._urgent |= dict.fromkeys(new)
@@ -141,6 +143,10 @@ class Suspicion:
 
 def _peer(peers: Peers, place: Place) -> NetworkPeer | None:
     return peers.get(place[0], {}).get(place[1])
+
+
+def _path_to(peer: NetworkPeer) -> _Path:
+    return peer.network_id, peer.node_id
 
 
 def _by_turns(peers: Peers) -> list[Place]:

@@ -89,6 +89,16 @@ def test_a_task_that_ignores_probes_casts_no_doubt_on_its_node():
     assert not suspicion.inherit_misses([peer("web", "n1")])
 
 
+def test_a_new_task_inherits_only_the_misses_on_its_own_network():
+    def on(network_id, task_id):
+        return NetworkPeer(network_id=network_id, task_id=task_id, node_id="n1", service_id="web", ready=True)
+
+    suspicion, peers = Suspicion(), {name: {"old": on(name, "old")} for name in ("cut", "encrypted")}
+    for _ in range(MISSES):
+        suspicion.record(peers, {place: place[0] == "encrypted" for place in suspicion.choose(peers, alone=False)})
+    assert [suspicion.inherit_misses([on(name, "new")]) for name in peers] == [True, False]
+
+
 def test_the_managers_view_is_kept_apart_from_the_nodes_overrides():
     node = Node("a", "b", "c")
     node.assign(peer("d", ready=False), NetworkPeer(network_id="net", task_id="e", ready=True))
