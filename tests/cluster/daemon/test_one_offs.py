@@ -141,7 +141,7 @@ def test_run_has_a_volume_only_while_its_writer_is_stopped(scene: LabWithLaptop)
     left = scene.ann("run", "shop_db", "sh", "-c", "echo row >/data/rows")
     assert (left.returncode, "--volumes mounts volume data" in left.stderr) == (0, True)
     (saved,) = re.findall(r"shop_db\.saved-[\w-]+", left.stderr)
-    assert saved in scene.root("volume", "ls")
+    wait_until(lambda: saved in scene.root("volume", "ls"), "the node reports the volume")
     assert "flota service stop shop_db" in scene.ann("run", "--volumes", "shop_db", "true").stderr
     scene.root("service", "stop", "shop_db")
     assert scene.ann("run", "--volumes", "shop_db.1", "ls", "-d", "/data").stdout == "/data\n"

@@ -196,4 +196,6 @@ def test_the_writes_stay_in_a_user_namespace(make_lab, tmp_path: Path) -> None:
     assert shop.run("touch /new/a /new.db; stat -c %u /new /new/main /new.db") == "1000 1000 1000"
     removal = m1.exec(["flota", "stack", "rm", "shop"])
     said = removal.stdout + removal.stderr
-    assert [part in said for part in ("shop_web.app-", "shop_web.shopdb-", "shop_web.new")] == [True, True, False]
+    assert [part in said for part in ("shop_web.app-", "shop_web.shopdb-")] == [True, True]
+    # The node may not have reported the last writes before the removal.
+    wait_until(lambda: "shop_web.new" in m1.flota("volume", "ls"), "the last writes are kept")
