@@ -192,6 +192,8 @@ class DebuggedKernel(SlowKernel):
 
     async def listening_ports(self, task, pids):
         image = task.spec.container.image
+        if task.id not in self.programs:
+            return set()
         if image == "crasher" and self._world.clock.now() > self.programs[task.id].started + 3:
             self.end(task.id, 1)
         return {80} if task.id in self.opened or image in ("server", "crasher") else set()
