@@ -42,7 +42,7 @@ def load_balancing(transcript: Transcript) -> None:
         pair(("m2", "m3"), stock_tree("trixie", "docker.io", "docker-cli"), None, machines.where / "docker") as theirs,
     ):
         with step(transcript, "flota and Docker each form a swarm, and start two tasks."):
-            start_flota(*ours, machines.where)
+            start_flota(ours[0], ours[1], machines.where)
             start_docker(*theirs)
             flota, docker = paths(*ours), paths(*theirs)
         with step(transcript, f"flota relative to {theirs[0].sh('dockerd --version')}, on emulated machines."):

@@ -182,7 +182,7 @@ def form(nodes: Sequence[StockMachine], role: str, image: Path) -> None:
 
 def perform(swarm: StockSwarm, steps: Sequence[Callable[[StockSwarm], None]]) -> None:
     for check in steps:
-        with step(swarm.transcript, check.__doc__):
+        with step(swarm.transcript, str(check.__doc__)):
             check(swarm)
 
 

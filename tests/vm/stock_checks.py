@@ -185,18 +185,21 @@ def route_changes(swarm: StockSwarm, count: int = 3) -> None:
         show = "grep -qsx 0 /proc/$pid/oom_score_adj && echo $pid || true"
         return set(node.sh(f"for pid in $(pgrep -x haproxy); do {show}; done").split())
 
+    def replaced(proxies: set[str]) -> set[str]:
+        return proxies - current_proxies()
+
     with ExitStack() as stack:
         for number in range(1, count + 1):
             command = curl(f"http://{node.address}/cgi-bin/stream", limit=3 * LIMIT)
             visitors.append(stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True)))
             stack.callback(visitors[-1].kill)
-            same("the stream's first line", visitors[-1].stdout.readline(), "tick\n")
+            same("the stream's first line", next(iter(visitors[-1].stdout or ()), ""), "tick\n")
             serving = current_proxies()
             # A route with a timeout needs a new process.
             swarm.flota(f"service update --detach --route-add c{number}.{HOST},timeout={10 + number}m web")
             until("the new route answers", partial(fetch, f"http://{node.address}/", host=f"c{number}.{HOST}"))
             # Otherwise, one slow start could take up two changes.
-            until("the stream's HAProxy is replaced", lambda serving=serving: serving - current_proxies())
+            until("the stream's HAProxy is replaced", partial(replaced, serving))
         # Check only the newest connections, because a node stops its oldest replaced HAProxy processes.
         visitors = visitors[-3:]
         show = f"echo $(cat {GROUP_OF.format('$pid')}/memory.max /proc/$pid/oom_score_adj)"
