@@ -21,9 +21,10 @@ from flota.specs.services.task_templates import example_task, expand
 from flota.specs.syntax.traefik import traefik_labels
 from flota.specs.task_states import is_maintenance, is_terminal, task_name
 from flota.specs.versions import OBJECT
-from flota.specs.volumes.claims import all_mounts, claims_of
+from flota.specs.volumes.claims import Claims, all_mounts, claims_of
 from flota.specs.volumes.copies import is_copied, is_leased
 from flota.specs.volumes.volume_moves import is_moving, is_unfinished
+from flota.specs.volumes.writers import written_alone
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
@@ -216,8 +217,16 @@ def _task_volumes(task: Task) -> Iterable[str]:
 
 
 def _volumes(service: Service) -> Iterable[str]:
+    return _volume_names(service, claims_of(service).volumes)
+
+
+def _volumes_written_alone(service: Service) -> Iterable[str]:
+    return _volume_names(service, written_alone(service))
+
+
+def _volume_names(service: Service, volumes: Claims) -> Iterable[str]:
     """Return the names of the service's named volumes, with templates expanded for slot 1."""
-    if not (mounts := claims_of(service).volumes.mounts):
+    if not (mounts := volumes.mounts):
         return ()
     task = example_task(service, slot=1)
     return {expand(mount.source, task, None) for mount in mounts}
@@ -286,6 +295,7 @@ KINDS: dict[str, Kind] = {
                 "virtual_ip": lambda service: {one.network_id for one in service.endpoint.virtual_ips} or (),
                 "swarm_cronjob": lambda service: (True,) if is_swarm_cronjob(service.spec) else (),
                 "volume": _volumes,
+                "written_alone": _volumes_written_alone,
                 "volume_name": claims.volume_keys,
                 "route_host": claims.host_keys,
                 "auth_host": claims.auth_keys,
