@@ -1,9 +1,9 @@
 """Loads a Compose project from a command's options."""
 
+import functools
 import os
 import sys
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
 
 import click
 
@@ -14,6 +14,7 @@ from flota.terminal.failures import BadFlag, CommandFailed
 lazy from flota.base.files import path_checks
 lazy from flota.specs.errors import BadValue
 lazy from flota.specs.messages.diagnostics import diagnostic_of
+lazy from flota.stacks.compose.files import reading_once
 lazy from flota.stacks.compose.loading import Project, Source, load, project_folder, read_source
 lazy from flota.stacks.errors import ComposeError
 lazy from flota.stacks.model import Stack
@@ -33,8 +34,14 @@ ship_option = click.option(
 )
 
 
-def file_options[F: Callable[..., Any]](function: F) -> F:
-    """-c, --env-file and --profile: the sources of a stack."""
+def file_options[**P](function: Callable[P, None]) -> Callable[P, None]:
+    """-c, --env-file and --profile: the sources of a stack. The command may load them several times."""
+
+    @functools.wraps(function)
+    def callback(*args: P.args, **kwargs: P.kwargs) -> None:
+        with reading_once():
+            function(*args, **kwargs)
+
     return all_of(
         click.option(
             "-c",
@@ -50,7 +57,7 @@ def file_options[F: Callable[..., Any]](function: F) -> F:
         click.option(
             "--profile", "profiles", multiple=True, metavar="NAME", help="Enable the services of this profile."
         ),
-    )(function)
+    )(callback)
 
 
 def read_sources(paths: Sequence[str]) -> list[Source]:
