@@ -185,8 +185,9 @@ def _first(folder: str, names: Sequence[str]) -> list[str]:
 
 def _has_overrides(given: _Files) -> bool:
     """Whether the files of -c are those of Docker Compose, and not just the main file."""
-    for folder in dict.fromkeys((os.getcwd(), given.folder)):
-        with suppress(ComposeError):
+    for folder in ("", given.folder):
+        # With -c, the current folder may be gone, or another user's, as after `sudo -u`.
+        with suppress(ComposeError, FileNotFoundError, PermissionError):
             default, main = _of_compose(folder, given.env_files), _first(folder, DEFAULT_FILES)
             if default is not None and default.are(given) and not (main and given.are(_Files(main, ()))):
                 return True

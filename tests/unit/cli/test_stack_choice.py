@@ -200,3 +200,46 @@ def test_files_and_name_are_those_of_compose(swarm, deploy, tmp_path, monkeypatc
     theirs = json.loads(subprocess.check_output(command, env=environment, timeout=60))
     deploy()
     assert stacks(swarm) == {theirs["name"]: theirs["services"]["web"]["environment"]["FROM"]}
+
+
+@pytest.fixture
+def piped():
+    """Return a function that makes a path like that of the shell's `<(echo TEXT)`."""
+    opened = []
+
+    def path_of(text):
+        reading, writing = os.pipe()
+        opened.append(reading)
+        with open(writing, "w") as pipe:
+            pipe.write(text)
+        return f"/dev/fd/{reading}"
+
+    yield path_of
+    for descriptor in opened:
+        os.close(descriptor)
+
+
+@pytest.mark.parametrize("words", [("-c", "compose.yaml", "shop"), ("-c", "compose.yaml"), ()])
+def test_variables_may_come_from_a_pipe(swarm, flota, deploy, piped, words):
+    os.remove("compose.override.yaml")
+    put("compose.yaml", "${MODE:-development}")
+    deploy("--env-file", piped("MODE=production"), *words)
+    assert stacks(swarm) == {"shop": "production"}
+    assert flota("stack", "diff", "--env-file", piped("MODE=production"), *words).status == 0
+    assert "FROM: production" in flota("stack", "config", "--env-file", piped("MODE=production"), *words[:2]).out
+
+
+def test_the_next_command_reads_the_variables_again(swarm, deploy):
+    put("compose.yaml", "$MODE")
+    for mode in ("one", "two"):
+        Path("own.env").write_text(f"MODE={mode}")
+        deploy("-c", "compose.yaml", "--env-file", "own.env")
+        assert stacks(swarm) == {"shop": mode}
+
+
+def test_a_named_file_needs_no_current_folder(swarm, deploy, tmp_path, monkeypatch):
+    (tmp_path / "gone").mkdir()
+    monkeypatch.chdir(tmp_path / "gone")
+    (tmp_path / "gone").rmdir()
+    deploy("-c", str(tmp_path / "shop/compose.yaml"), "shop")
+    assert stacks(swarm) == {"shop": "base"}
