@@ -55,7 +55,7 @@ async def prepare(
                 break
             replaced = more | replaced
     if stack.unbuilt and not taking_over:
-        if needed := await needed_builds(session, stack, asks_registries=resolve_image != "never"):
+        if needed := await needed_builds(session, stack, asks_registries=resolve_image != "never", preview=preview):
             if not preview:
                 check_can_build(session, stack, needed)
             stack = load(building=needed)

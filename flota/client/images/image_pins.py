@@ -178,13 +178,17 @@ class Absence(NamedTuple):
     is_certain: bool
 
 
-async def absence_of(session: Session, spec: ServiceSpec, *, held_only: bool = False) -> Absence | None:
-    """Return None if a registry or a node has the service's image. With `held_only`, no registry is asked."""
-    image = spec.task.container.image
+async def absence_of(
+    session: Session, image: str, services: Sequence[str], *, held_only: bool = False
+) -> Absence | None:
+    """Return None if a registry or a node has the image. With `held_only`, no registry is asked.
+
+    The registry may be asked with the stored logins of `services`.
+    """
     absence = Absence(f"no node has the image {image}", is_certain=True)
     if not held_only:
         try:
-            await _look_up(session, image, [spec.annotations.name])
+            await _look_up(session, image, services)
             return None
         except _NotPinned as failure:
             absence = Absence(failure.cause, is_certain=not failure.may_have_moved)

@@ -21,8 +21,13 @@ from flota.stacks.translation.names import IMAGE, scoped
 from flota.v1.specs_pb2 import ServiceSpec
 
 
-async def needed_builds(session: Session, stack: Stack, *, asks_registries: bool = True) -> list[str]:
-    """Return those of `stack.unbuilt` that must be built. Raises NotResolved if a pushed image is missing."""
+async def needed_builds(
+    session: Session, stack: Stack, *, asks_registries: bool = True, preview: bool = False
+) -> list[str]:
+    """Return those of `stack.unbuilt` that must be built. Raises NotResolved if a pushed image is missing.
+
+    A preview only warns of that, because it may precede the build or the push.
+    """
     running = await _running(session, stack)
     deployed = {image_key(spec.annotations.labels.get(IMAGE, "")) for spec in running.values()}
     if running and stack.applied_keys:
@@ -39,10 +44,14 @@ async def needed_builds(session: Session, stack: Stack, *, asks_registries: bool
         held_only = has_pull_policy(stack, name, "never")
         if image_key(image) in deployed or not (asks_registries or held_only):
             return False
-        if (absence := await absence_of(session, specs[name], held_only=held_only)) is None:
+        users = [other for other in running if other in specs and specs[other].task.container.image == image]
+        if (absence := await absence_of(session, image, users or [name], held_only=held_only)) is None:
             return False
         if "/" not in image or (absence.is_certain and name not in running):
             return True
+        if preview:
+            session.warn(f"service {name}: a deploy without --build would be refused now, as {image} was not found")
+            return False
         remedy: Wording = "push the image"
         if not absence.is_certain:
             login = offer(f"flota login {shell_words(ImageReference.parse(image).host)}")

@@ -13,10 +13,12 @@ from types import SimpleNamespace
 import pytest
 
 from flota.client.errors import ClientError
+from flota.client.images import image_pins
 from flota.client.stacks.git_contexts import with_checkouts
 from flota.client.stacks.needed_builds import check_can_build
 from flota.rpc.errors import NotFound, PermissionDenied, Unavailable
 from flota.stacks.records import pack, unpack
+from flota.v1.local_pb2 import ResolveImageResponse
 from tests.unit.cli.built_stacks import BUILT, stack_of
 from tests.unit.cli.stacks import UNCHANGED, write
 
@@ -84,6 +86,34 @@ def test_a_deployed_service_is_not_built_under_a_tag_that_was_not_pushed(swarm, 
     deploy("image: 'team/app:1', build: .")
     done, built = deploy("image: 'team/app:2', build: .")
     assert (done.status, built, digest(swarm)) == (1, False, PUSHED)
+
+
+@pytest.mark.parametrize("command", [("diff",), ("deploy", "--plan")])
+def test_a_plan_is_shown_before_its_image_is_built_or_pushed(swarm, flota, deploy, tmp_path, command):
+    swarm.agent.registry, swarm.agent.registry_error = {"team/app:1": PUSHED}, NotFound
+    deploy("image: 'team/app:1', build: .")
+    file = tmp_path / "compose.yml"
+    done = flota("stack", *command, "-c", str(file), "shop")
+    assert (done.status, "would be refused" in done.err) == (0, False)
+    file.write_text(file.read_text().replace("app:1", "app:2"))
+    done = flota("stack", *command, "-c", str(file), "shop")
+    assert (done.status, "team/app:2" in done.out, "would be refused" in done.err) == (2, True, True)
+
+
+@pytest.mark.parametrize(("image", "status"), [("registry.test/app:2", 0), ("registry.test/other", 1)])
+def test_a_new_service_finds_its_image_with_the_login_of_those_that_share_it(swarm, deploy, monkeypatch, image, status):
+    swarm.agent.registry = {"registry.test/app:1": PUSHED}
+    deploy("image: 'registry.test/app:1', build: .")
+
+    async def resolve_for(session, request, services):
+        if "shop_web" in services:
+            return ResolveImageResponse(digest=PUSHED)
+        return await session.agent.ResolveImage(request)
+
+    swarm.agent.registry_error = PermissionDenied
+    monkeypatch.setattr(image_pins, "_resolve_for", resolve_for)
+    done, built = deploy("image: 'registry.test/app:2', build: .", worker=f"image: '{image}', build: .")
+    assert (done.status, built) == (status, False), done.err
 
 
 def test_only_the_builds_that_run_need_their_variables(swarm, deploy):
