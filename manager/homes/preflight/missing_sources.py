@@ -26,7 +26,7 @@ async def refusal(
     absent: list[tuple[ServiceSpec, str, list[Node]]] = []
     for spec in (spec for spec in specs if spec.annotations.name in written):
         await asyncio.sleep(0)
-        has_tasks = not spec.HasField("replicated") or max_replicas(spec)
+        has_tasks = not spec.stopped and (not spec.HasField("replicated") or max_replicas(spec))
         sources = survey.new_sources(spec).difference(of_project) if has_tasks else set()
         nodes = survey.nodes_of(spec) if sources else []
         nodes = survey.with_volumes(spec, nodes) or nodes

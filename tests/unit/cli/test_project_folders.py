@@ -335,7 +335,9 @@ def test_an_absolute_source_must_be_on_the_node_with_the_volume(site, hostname):
     assert (done.status, "refused" in done.out, "run on w1: mkdir" in done.out) == (2, *[hostname == "w1"] * 2)
 
 
-@pytest.mark.parametrize("how", ["create_host_path", "another service", "no replicas", "silent node", "on w1"])
+@pytest.mark.parametrize(
+    "how", ["create_host_path", "another service", "no replicas", "stopped", "silent node", "on w1"]
+)
 def test_an_absolute_source_that_may_appear_is_accepted(site, how):
     path = f"{site.project}/conf/made"
     services = {"db": f"{path}:/a"}
@@ -346,6 +348,8 @@ def test_an_absolute_source_that_may_appear_is_accepted(site, how):
             services["init"] = f"{site.project}/conf:/conf"
         case "no replicas":
             services["db"] += "; deploy: {replicas: 0}"
+        case "stopped":
+            services["db"] += "; x-flota: {stopped: true}"
         case "silent node":
             site.silent.add("w1")
         case "on w1":
