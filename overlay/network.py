@@ -401,8 +401,8 @@ class Network:
         return self._attached.publisher.exemptions.of_swarm
 
     def _note_denied_ports(self) -> None:
-        denials, is_enforced = self._segments.firewall_exceptions.denials, not self._segments.admission.has_failed
-        found = closed_and_bypassed(denials, self._attached.publisher.exempt_ports(), is_enforced=is_enforced)
+        denials = self._segments.firewall_exceptions.denials
+        found = closed_and_bypassed(denials, self._attached.publisher.exempt_ports())
         if found != self.denied_ports:
             self.denied_ports = found
             self.on_denied_ports_change()

@@ -68,16 +68,14 @@ def without_exempt(ports: NodePorts, exempt: Exempt) -> NodePorts:
     return rest
 
 
-def closed_and_bypassed(
-    denials: Iterable[Denial], exempt: Exempt, *, is_enforced: bool
-) -> tuple[list[BypassedPorts], list[BypassedPorts]]:
+def closed_and_bypassed(denials: Iterable[Denial], exempt: Exempt) -> tuple[list[BypassedPorts], list[BypassedPorts]]:
     """Split the denied ports into those that stay closed once they are published, and those that are open then."""
     closed: list[BypassedPorts] = []
     bypassed: list[BypassedPorts] = []
     for denial in denials:
         protocol, _ = port_of(PortConfig(protocol=denial.common.protocol))
-        by_container = {"": NO_PORTS if is_enforced else ALL_PORTS}
-        for first, length, container in exempt.runs() if is_enforced else ():
+        by_container = {"": NO_PORTS}
+        for first, length, container in exempt.runs():
             if first[0] == protocol:
                 span = PortSet.span(first[1], first[1] + length - 1)
                 by_container[container] = by_container.get(container, NO_PORTS) | span

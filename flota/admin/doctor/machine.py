@@ -138,7 +138,7 @@ _TRIALS: tuple[tuple[str, Sequence[str], bool, str], ...] = (
         "packet redirection",
         ("unshare", "-n", "sh", "-c", " && ".join(_REDIRECTION)),
         False,
-        "published ports bypass a firewall without it: install iproute2, and "
+        "without it, a firewall delays new clients of published ports: install iproute2, and "
         "modprobe -a sch_ingress cls_bpf act_mirred nft_dup_ipv4 nft_dup_ipv6 nft_fwd_netdev",
     ),
     (

@@ -30,8 +30,8 @@ BYPASSED = Code(
     "network",
     ADVICE,
     meaning="A published port, or a port of the reverse proxy, answers although a node's firewall denies it. The port "
-    "was [published before release 0.11.0](host.md#ports-from-before-an-upgrade), or the node cannot apply its "
-    "firewall to published ports.",
+    "was [published before release 0.11.0](host.md#ports-from-before-an-upgrade), or the node runs 0.11.0 and "
+    "cannot apply its firewall to published ports.",
     remedy="Admit the port's clients, and run the printed command. If there is none, run `flota doctor` on the node.",
 )
 

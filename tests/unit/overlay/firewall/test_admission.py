@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from flota.overlay.firewall import admission
 from flota.specs.networks.node_ports import TCP
 from flota.v1.objects_pb2 import FirewallExemptions
 from tests.unit.overlay.testbed import (
@@ -182,20 +183,40 @@ async def test_only_a_container_of_an_earlier_release_bypasses_the_firewall(test
     assert [(one.first, one.container) for one in node.overlay.denied_ports[1]] == [(9090, "old")]
 
 
+@pytest.mark.parametrize("lacking", ["tc", "a module of nftables"])
 @in_testbed
-async def test_a_node_without_tc_reports_that_its_ports_bypass_the_firewall(testbed, break_tc):
-    break_tc()
+async def test_the_firewall_also_decides_on_a_node_that_cannot_copy_packets(testbed, break_tc, monkeypatch, lacking):
+    if lacking == "tc":
+        break_tc()
+    else:
+        monkeypatch.setattr(admission, "_RESTORE_FRAGMENTABLE", "add rule netdev missing chain accept\n")
     node = await testbed.node(APP)
     exempt(node)
     await node.run(task("db6", APP))
     node.drop("tcp dport 8081")
     await asyncio.sleep(CHECK)
-    assert (reported(node, 8081), testbed.failures) == (["bypassed"], set())
+    assert testbed.failures == set()
 
     await testbed.assign(INGRESS, WEB)
     await node.run(task("web5", INGRESS))
-    assert [testbed.outside.reaches(node.address, number) for number in (8080, 8081)] == ["web5", "web5"]
+    outside = testbed.outside
+    for address, source in ADDRESSES.items():
+        assert outside.connect(address, 8080).source == source
+        # An accepted client would pass with its second attempt.
+        assert [outside.is_dropped(address, 8081) for _ in range(2)] == [True, True]
+    assert reported(node, 8081) == ["closed"]
+
+    node.drop(f"ip saddr != {OUTSIDE} tcp dport 8081")
+    await asyncio.sleep(CHECK)
+    assert outside.reaches(node.address, 8081) == "web5"
+    assert "192.0.2.1 . tcp . 8080" in node.nft("list set ip flota-admit clients"), "the clients stay through a check"
     testbed.failures.remove(FAILURE)
+
+    monkeypatch.undo()
+    node.drop("tcp dport 8080")
+    await asyncio.sleep(CHECK)
+    assert "clients" not in node.nft("list table ip flota-admit")
+    assert (outside.is_dropped(node.address, 8080), outside.reaches(node.address, 8081)) == (True, "web5")
 
 
 @in_testbed

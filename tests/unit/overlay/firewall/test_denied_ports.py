@@ -63,7 +63,11 @@ NFTABLES_RULES = {
 
 def reports(*listings, is_enforced):
     denials = denied_ports(dict(zip(["iptables-nft", "ip6tables-nft"], listings, strict=False)), "lan0")
-    closed, bypassing = closed_and_bypassed(denials, Exempt(), is_enforced=is_enforced)
+    exempt = Exempt()
+    if not is_enforced:
+        for protocol in ("tcp", "udp", "sctp"):
+            exempt.put((protocol, 1), 65535, "")
+    closed, bypassing = closed_and_bypassed(denials, exempt)
     assert not (bypassing if is_enforced else closed)
     return [one for one in closed + bypassing if one.protocol == TCP and one.first <= 5432 <= one.last]
 
