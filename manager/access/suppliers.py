@@ -39,7 +39,7 @@ def rights_of(tx: Transaction, user: str, stack: str) -> Caller:
 
 
 def is_accepted(stack: FollowedStack, obj: File) -> bool:
-    """Whether `obj` is from an admin or from the stack's owner, or existed when the owner ran `stack follow`."""
+    """Whether `obj` is from an admin or from the stack's owner, or an earlier release has accepted it."""
     return obj.supplier in ("", stack.owner.user) or obj.meta.version.index <= stack.accepted_index
 
 

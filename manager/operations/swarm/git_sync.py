@@ -78,8 +78,13 @@ def follow(
         is_committed = deployed is not None and deployed.had_committed_env_file
         stack.status.env_file_values = ENV_FILE_VALUES_COMMITTED if is_committed else ENV_FILE_VALUES_ALL
     stack.owner.CopyFrom(owner_of(op.caller_in(tx)))
-    stack.accepted_index = op.next_version() - 1
-    stack.ClearField("replaced_variables")
+    if stored is not None and stored.spec.variables_secret != spec.variables_secret:
+        stack.ClearField("replaced_variables")
+    if stored is not None and stored.owner.user != stack.owner.user:
+        # The former owner may have had fewer rights.
+        stack.ClearField("accepted_index")
+        if stack.HasField("replaced_variables"):
+            stack.replaced_variables.ClearField("accepted")
     _ask(stack)
     stack.status.outdated = True
     (tx.create if stored is None else tx.update)(stack)

@@ -266,7 +266,7 @@ async def test_she_removes_and_creates_a_secret_to_rotate_and_scale(team):
         assert not shown(stored).HasField("replaced_variables")
 
 
-@pytest.mark.parametrize("way_on", ["undo", "admin stores", "follow"])
+@pytest.mark.parametrize("way_on", ["undo", "admin stores", "another secret"])
 @on_virtual_time
 async def test_a_variable_that_only_a_later_commit_uses_is_refused_until_it_is_accepted(team, way_on):
     async with team() as world:
@@ -277,12 +277,43 @@ async def test_a_variable_that_only_a_later_commit_uses_is_refused_until_it_is_a
         await world.push(text := web("volumes: ['$DIR:/srv']"))
         assert "are from ann" in world.status.failure
         assert not world.container().mounts
-        if way_on == "follow":
-            await world.follow(text, variables_secret="shop_env")
+        if way_on == "another secret":
+            await world.store_file("shop_own", "DIR=/etc", "eve")
+            await world.follow(text, variables_secret="shop_own")
         else:
             await world.store_file("shop_env", *(["DIR=/srv"] if way_on == "undo" else ["DIR=/etc", "eve"]))
             await world.sync()
         assert world.container().mounts[0].source == ("/srv" if way_on == "undo" else "/etc")
+
+
+@pytest.mark.parametrize("earlier", ["", "eve", "ann"], ids=["first", "again", "after her"])
+@on_virtual_time
+async def test_following_accepts_her_password_but_not_her_path(team, earlier):
+    async with team() as world:
+        await world.store_file("shop_env", "DIR=/srv\nPASSWORD=one", "eve")
+        if earlier:
+            await world.follow(web(""), earlier, variables_secret="shop_env")
+        await world.store_file("shop_env", "DIR=/etc\nPASSWORD=two")
+        await world.follow(web("volumes: ['${DIR:-/srv}:/srv']"), variables_secret="shop_env")
+        assert "are from ann" in world.status.failure
+        await world.push(web(f"environment: {{PASSWORD: $PASSWORD}}, {MOUNT}"))
+        assert (world.state[0], world.container().env) == ("synced", ["PASSWORD=two"]), world.status.failure
+
+
+@pytest.mark.parametrize(("owner", "state"), [("eve", "synced"), ("", "failed")])
+@on_virtual_time
+async def test_what_an_earlier_release_has_accepted_stays_so_for_the_same_owner(team, owner, state):
+    def accept(tx):
+        stack = copy.deepcopy(tx.followed_stacks.by_name("shop"))
+        stack.accepted_index = stack.meta.version.index
+        tx.update(stack)
+
+    async with team() as world:
+        await world.store_file("shop_env", "DIR=/etc")
+        await world.follow(web(""), variables_secret="shop_env")
+        await world.store.update(accept)
+        await world.follow(web("volumes: ['${DIR:-/srv}:/srv']"), owner, variables_secret="shop_env")
+        assert world.state[0] == state
 
 
 @pytest.mark.parametrize(("keys", "is_deployed"), [("secrets: [a]", True), ("secrets: [a], env_file: .env", False)])
@@ -418,7 +449,7 @@ async def test_she_rotates_an_external_secret_of_a_service_with_host_access(team
 @row("followed stack", "external configs")
 async def test_her_config_reaches_only_services_without_host_access(team, keys, user, gets_it):
     async with team() as world:
-        await world.store_file("shop_script", "one", "ann", CONFIG)
+        await world.store_file("shop_script", "one", "eve", CONFIG)
         await world.follow(web(f"configs: [script], {keys}", SCRIPT))
         await world.store_file("shop_script", "two", user, CONFIG)
         await world.sync()
@@ -446,13 +477,38 @@ async def test_undoing_drift_does_not_create_a_service_with_her_config(team):
 
 
 @on_virtual_time
-async def test_an_admins_own_deploy_warns_of_her_config(team):
+async def test_following_does_not_accept_her_config(team):
+    async with team() as world:
+        await world.store_file("shop_script", "hers", "ann", CONFIG)
+        await world.follow(web(f"configs: [script], {MOUNT}", SCRIPT))
+        assert "config shop_script is from ann" in world.status.failure
+
+
+@pytest.mark.parametrize(("keys", "more"), [("init: true", SCRIPT), (MOUNT, "configs: {script: {content: hers}}")])
+@on_virtual_time
+async def test_an_admins_own_deploy_gives_her_config_no_host_access(team, keys, more):
     async with team() as world:
         await world.store_file("shop_script", "hers", "ann", CONFIG)
         stack = Servers.stack_of(web(f"configs: [script], {MOUNT}", SCRIPT))
-        await world.submit("ApplyStack", DeployInput(spec=stack))
-        (run,) = world.store.stack_runs
-        assert any("config shop_script, which the operator ann has stored" in event.text for event in run.events)
+        with pytest.raises(PermissionDenied, match=r"config shop_script is from ann.*as a `file`"):
+            await world.submit("ApplyStack", DeployInput(spec=stack))
+        await world.submit("ApplyStack", DeployInput(spec=Servers.stack_of(web(f"configs: [script], {keys}", more))))
+        await asyncio.sleep(100)
+        assert world.container().configs[0].config_name == "shop_script"
+
+
+@on_virtual_time
+async def test_an_admins_rollback_warns_of_her_config(team):
+    async with team() as world:
+        await world.store_file("shop_script", "one", "eve", CONFIG)
+        for text in (web(f"configs: [script], {MOUNT}", SCRIPT), web(MOUNT)):
+            await world.submit("ApplyStack", DeployInput(spec=Servers.stack_of(text)))
+            await asyncio.sleep(100)
+        await world.do(secrets_and_configs.remove_file, CONFIG, "shop_script", user="ann")
+        await world.store_file("shop_script", "hers", "ann", CONFIG)
+        await world.submit("RollbackStack", DeployInput(revision=1))
+        events = (event.text for run in world.store.stack_runs for event in run.events)
+        assert any("config shop_script, which the operator ann has stored" in text for text in events)
 
 
 @row("followed stack", "networks and volumes")
