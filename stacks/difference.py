@@ -96,6 +96,8 @@ class Baseline:
     restores: bool = False
     # StackRevision.objects of the deployed commit, without those that a later, failed commit has replaced.
     objects: Collection[str] = ()
+    # Those of `objects` that a user has removed, by their `content_digest`.
+    removed: Mapping[bytes, str] = field(default_factory=dict)
     # The services that get their first host access. Until now, operators could change what they run.
     first_host_access: Collection[str] = ()
 

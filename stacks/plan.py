@@ -58,6 +58,7 @@ from flota.stacks.versions import (
     choose_config,
     choose_generated,
     choose_secret,
+    content_digest,
     is_generated,
     labels_wanted,
     restriction_of,
@@ -194,12 +195,9 @@ def plan(
     undoes_additions: bool = False,
     resolve_image: str = "always",
     same_secret: Callable[[Secret, SecretSpec], bool] = lambda secret, spec: True,
-    had_content: Callable[[str, SecretSpec], bool] = lambda removed, spec: False,
     since: Baseline | None = None,
 ) -> DeployPlan:
     """Plan the deploy of `stack`. `same_secret` compares a secret's content with that of a spec.
-
-    `had_content` does the same for the name of a removed version.
 
     Pruning removes the objects that, according to labels and `revisions`, a deploy has created. With `undoes_additions`
     it also removes manually added services, and with `keep_objects` it removes only services. With `since`, only the
@@ -210,7 +208,7 @@ def plan(
     revisions = list(revisions)
     last_deploys = LastDeploys(revisions)
     files = _FilePlanner(stack, stack_state, since, last_deploys)
-    steps += files.declared_steps(same_secret, had_content)
+    steps += files.declared_steps(same_secret)
     steps += files.restoring_steps()
     leftovers = _leftovers(stack, stack_state)
     own = deployed(stack_state, leftovers, revisions)
@@ -252,37 +250,36 @@ class _FilePlanner:
         """Return the entries for StackRevision.versions."""
         return tuple(sorted({entry(kind, name) for kind in KINDS for name in self.versions[kind].values()}))
 
-    def declared_steps(
-        self, same_secret: Callable[[Secret, SecretSpec], bool], had_content: Callable[[str, SecretSpec], bool]
-    ) -> Iterator[Step]:
+    def declared_steps(self, same_secret: Callable[[Secret, SecretSpec], bool]) -> Iterator[Step]:
         """Yield a step for each secret and config whose content the files give."""
-        state, removed = self._state, self._removed_since_baseline()
+        state = self._state
         for secret in self._stack.secrets:
             if GENERATED in secret.annotations.labels:
                 chosen = choose_generated(secret.annotations.name, state.secrets, self._mounted["secret"])
             else:
                 versions = self._family("secret", secret.annotations.name)
                 chosen = choose_secret(secret, state.secrets, versions, same_secret)
-                if chosen.rotates and (former := next((name for name in removed if had_content(name, secret)), "")):
-                    # The commit does not change the secret, so the rotation stays. The next commit needs the entry too.
-                    chosen = Chosen(full_name(current(versions, self._mounted["secret"])), True, False)
-                    self.declared[entry("secret", former)] = ""
+                chosen = self._keeping_rotation("secret", secret, chosen)
             yield self._step("secret", secret, chosen)
         room = _MAX_SHOWN_CONTENT
         for config in self._stack.configs:
             versions = self._family("config", config.annotations.name)
-            chosen = choose_config(config, state.configs, versions)
+            chosen = self._keeping_rotation("config", config, choose_config(config, state.configs, versions))
             size = len(current(versions).spec.data) + len(config.data) if chosen.rotates and versions else 0
             content = _content(current(versions), config) if 0 < size <= room else ()
             room -= size if content else 0
             yield self._step("config", config, chosen, content)
 
-    def _removed_since_baseline(self) -> list[str]:
-        """Return the versions that had the content of the deployed commit's secrets, and that a user has removed."""
-        if self._since is None or self._since.undoes_drift:
-            return []
-        listed = (one.partition(" ") for one in self._since.objects)
-        return sorted(name for kind, _, name in listed if kind == "secret" and name not in self._state.secrets)
+    def _keeping_rotation(self, kind: str, spec: SecretSpec | ConfigSpec, chosen: Chosen) -> Chosen:
+        """Choose the current version if the commit leaves the content as it was, and a user has removed its version."""
+        since, name = self._since, spec.annotations.name
+        if since is None or since.undoes_drift or not chosen.rotates or not (versions := self._family(kind, name)):
+            return chosen
+        if (former := since.removed.get(content_digest(name, spec))) is None:
+            return chosen
+        # The next commit needs the entry too.
+        self.declared[former] = ""
+        return Chosen(full_name(current(versions, self._mounted[kind])), True, False)
 
     def _family(self, kind: str, name: str) -> list[Any]:
         return self._families[kind].get(name, [])

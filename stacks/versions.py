@@ -1,6 +1,7 @@
 """Chooses the version (flota/specs/versions.py) for the content that a file gives a secret or config. Pure."""
 
 import copy
+import hashlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -85,6 +86,11 @@ def choose_config(spec: ConfigSpec, objects: Mapping[str, Config], versions: Seq
         return config.spec.template_driver == spec.template_driver and config.spec.data == spec.data
 
     return choose(spec.annotations.name, objects, versions, fits)
+
+
+def content_digest(name: str, spec: SecretSpec | ConfigSpec) -> bytes:
+    """Return a digest of a secret's or config's plain name and content. It allows guessing, so no client may get it."""
+    return hashlib.sha256(f"{spec.DESCRIPTOR.name} {name} {spec.template_driver}\0".encode() + spec.data).digest()
 
 
 def labels_wanted(spec: SecretSpec | ConfigSpec, obj: Secret | Config) -> dict[str, str]:

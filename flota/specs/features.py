@@ -45,6 +45,8 @@ RELEASE_VOLUMES = Feature(14, "volumes for a release command")
 # Transactions that the records of a stack make larger than the limit, and their compression.
 LARGE_STACKS = Feature(14, "a stack of this size")
 STACK_ORIGIN = Feature(14, "the record of a stack's files")
+# An earlier release would show it to clients.
+REMOVED_VERSIONS = Feature(14, "the record of a followed stack's removed secrets and configs")
 PROJECT_FOLDERS = Feature(14, "creating the folders of a project")
 CONTAINER_KEYS = Feature(14, "cgroup, device_cgroup_rules, blkio_config or an empty entrypoint")
 

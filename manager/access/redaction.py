@@ -181,6 +181,7 @@ def _redact_followed(caller: Caller, stack: FollowedStack) -> None:
     stack.owner.serial = ""
     stack.ClearField("replaced_variables")
     # The digests are computed from secrets too.
+    stack.ClearField("removed_versions")
     stack.status.ClearField("content")
     stack.status.ClearField("built")
     if stack.status.HasField("run"):

@@ -30,6 +30,7 @@ from flota.manager.operations.admission.admission import Stage, admit
 from flota.manager.operations.admission.change import changes_in
 from flota.manager.operations.admission.proposal import Intent, Origin, Proposal
 from flota.manager.operations.operation import commit
+from flota.manager.operations.secrets import removed_versions
 from flota.manager.operations.swarm import git_sync
 from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import Caller
@@ -225,7 +226,13 @@ class Submission:
         steps = [step for step in planned.plan.steps if step.kind == "service"]
         if is_commit:
             written = {one.name: one.fields or () for one in steps if one.spec is not None or one.action == "remove"}
-            return partial(git_sync.note_commit, fields=written, findings=findings)
+            digests = await asyncio.to_thread(removed_versions.digests_of, planned.stack)
+
+            def note(tx: Transaction, name: str) -> None:
+                git_sync.note_commit(tx, name, written, findings)
+                removed_versions.forget_others(tx, name, digests)
+
+            return note
         live = self._live_specs(planned)
 
         def fields_of(step: Step) -> Collection[str]:

@@ -21,7 +21,6 @@ from flota.manager.operations.admission.change import Change, changes_in
 from flota.manager.operations.admission.image_volumes import keep_one_replica, kept_by_rollback
 from flota.manager.operations.admission.proposal import Files, Intent, Origin, Proposal, ShownInPlan
 from flota.manager.operations.rules import check_network, check_service
-from flota.manager.operations.secrets.removed_values import had_content
 from flota.manager.store import Reader, Store, Transaction
 from flota.manager.store.references import INDEX, SECRET_NAME
 from flota.rpc.auth.callers import Caller
@@ -255,7 +254,7 @@ class _Planner:
         self.warnings += resolution.warnings
         tasks = {name: store.tasks.by("service", service.id) for name, service in services.items()}
         nodes = {node.id: node for node in store.nodes}
-        past, cluster = store.stack_revisions.by("stack", stack.name), store.cluster
+        past = store.stack_revisions.by("stack", stack.name)
         # Never prune the secrets that a followed stack uses as credentials. No Compose file declares them, and their
         # content cannot be read back.
         credentials = {name for name, secret in self.state.secrets.items() if _is_followed_with(store, secret)}
@@ -274,7 +273,6 @@ class _Planner:
                 revisions=past,
                 resolve_image=self.resolve_image,
                 same_secret=same_secret,
-                had_content=partial(had_content, cluster, seen.secrets),
             )
 
         made = replace(await asyncio.to_thread(work), pinned_versions=tuple(resolution.pinned))

@@ -1,20 +1,17 @@
-"""Remembers the values of a secret's removed versions, so that a deploy can recognize them in a file.
+"""Remembers the values of a secret's removed versions, so that a deploy can warn when a file brings one back.
 
 The digests are keyed with the root's private key, so they allow no guessing. A rotation of the root forgets them.
 """
 
 import copy
 import hmac
-from collections.abc import Mapping
 
 from flota.manager.store import Transaction
 from flota.manager.store.versions import family_of
-from flota.specs.versions import family, full_name, name_of
+from flota.specs.versions import name_of
 from flota.v1.objects_pb2 import Cluster, Secret
-from flota.v1.specs_pb2 import SecretSpec
 
-# A version leaves two digests: one of its value, and one of its value and its name.
-_MAX_DIGESTS = 64
+_MAX_REMEMBERED = 32
 
 
 def remember(tx: Transaction, removed: Secret) -> None:
@@ -24,8 +21,7 @@ def remember(tx: Transaction, removed: Secret) -> None:
     if 0 < len(others) < len(versions):
         heir = copy.deepcopy(others[0])
         digests = [*removed.removed_values, *heir.removed_values, _digest(tx, removed)]
-        digests.append(_digest_of_version(tx.cluster, full_name(removed), removed.spec))
-        heir.removed_values[:] = digests[-_MAX_DIGESTS:]
+        heir.removed_values[:] = digests[-_MAX_REMEMBERED:]
         tx.update(heir)
 
 
@@ -35,24 +31,10 @@ def was_removed(tx: Transaction, secret: Secret) -> bool:
     return any(digest in version.removed_values for version in _versions(tx, secret))
 
 
-def had_content(cluster: Cluster | None, secrets: Mapping[str, Secret], removed: str, spec: SecretSpec) -> bool:
-    """Whether `removed` names a former version of the secret that `spec` declares, which had the same content."""
-    digest = _digest_of_version(cluster, removed, spec)
-    return any(digest in version.removed_values for version in family(spec.annotations.name, secrets.values()))
-
-
 def _versions(tx: Transaction, secret: Secret) -> list[Secret]:
     return [version for version in family_of(tx, "secret", name_of(secret)) if isinstance(version, Secret)]
 
 
 def _digest(tx: Transaction, secret: Secret) -> bytes:
-    return _keyed(tx.cluster, name_of(secret), secret.spec.data)
-
-
-def _digest_of_version(cluster: Cluster | None, name: str, spec: SecretSpec) -> bytes:
-    # No secret's name has a space, so this differs from every `_digest`.
-    return _keyed(cluster, f"{name} {spec.template_driver}", spec.data)
-
-
-def _keyed(cluster: Cluster | None, subject: str, data: bytes) -> bytes:
-    return hmac.digest((cluster or Cluster()).root_ca.private_key, f"{subject}\0".encode() + data, "sha256")
+    key = (tx.cluster or Cluster()).root_ca.private_key
+    return hmac.digest(key, f"{name_of(secret)}\0".encode() + secret.spec.data, "sha256")

@@ -25,6 +25,7 @@ from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation, check_version
 from flota.manager.operations.rules import check_annotations, check_file_head, check_file_spec
 from flota.manager.operations.secrets.removed_values import remember
+from flota.manager.operations.secrets.removed_versions import note_removed_version
 from flota.manager.store import Reader, Transaction, View
 from flota.manager.store.versions import family_of, table_of
 from flota.rpc.auth.callers import Caller
@@ -186,6 +187,7 @@ def remove_file[M: (Secret, Config)](
     check_unused(kind.word, name, found.id, uses_of(tx, found), op.claims, force=force)
     if isinstance(found, Secret):
         remember(tx, found)
+    note_removed_version(tx, found)
     with noting_variables(tx, op.caller_in(tx), found):
         tx.remove(found)
 

@@ -6,39 +6,45 @@ import copy
 import pytest
 
 from flota.manager.controllers.stacks.history import revisions
-from flota.manager.operations.secrets.secrets_and_configs import SECRET, create_file, remove_file
+from flota.manager.operations.secrets.secrets_and_configs import CONFIG, SECRET, create_file, remove_file
 from flota.manager.operations.services import services
 from flota.manager.store.versions import current_version
 from flota.specs.versions import OBJECT, activation
 from flota.stacks.records import unpack
 from tests.simulation.orchestration.followed import followed
+from tests.simulation.orchestration.scheduled import change_cluster
 from tests.simulation.scenes import on_virtual_time
 
 pytestmark = pytest.mark.slow
 
 
-def shop(value, version=1):
-    web = f'web: {{image: "app:1", environment: [V={version}], secrets: [key]}}'
-    return f"{{services: {{{web}}}, secrets: {{key: {{content: {value}}}}}}}"
+def shop(value, version=1, kind=SECRET):
+    web = f'web: {{image: "app:1", environment: [V={version}], {kind.word}s: [key]}}'
+    return f"{{services: {{{web}}}, {kind.word}s: {{key: {{content: {value}}}}}}}"
 
 
-def values(world):
+def values(world, kind=SECRET):
     """The values of the running tasks, and of the current version."""
-    secrets = [world.store.secrets.get(task.spec.container.secrets[0].secret_id) for task in world.running()]
-    return {secret.spec.data.decode() for secret in (*secrets, current_version(world.store, "secret", "shop_key"))}
+    references = [getattr(task.spec.container, f"{kind.word}s")[0] for task in world.running()]
+    found = [kind.table(world.store).get(getattr(one, f"{kind.word}_id")) for one in references]
+    return {one.spec.data.decode() for one in (*found, current_version(world.store, kind.word, "shop_key"))}
 
 
-def rotate(tx, op):
+def add_version(tx, op, kind, number, data):
+    former = current_version(tx, kind.word, "shop_key")
+    version = copy.deepcopy(former.spec)
+    version.data = data
+    version.annotations.name = f"shop_key.{number}"
+    version.annotations.labels.update({OBJECT: "shop_key"} | activation([former]))
+    return create_file(tx, op, kind, version)
+
+
+def rotate(tx, op, kind=SECRET):
     """Make the changes of the dashboard's Rotate."""
-    first = tx.secrets.by_name("shop_key")
-    version = copy.deepcopy(first.spec)
-    version.data = b"manual"
-    version.annotations.name = "shop_key.2"
-    version.annotations.labels.update({OBJECT: "shop_key"} | activation([first]))
     service = copy.deepcopy(tx.services.by_name("shop_web"))
-    [reference] = service.spec.task.container.secrets
-    reference.secret_name = "shop_key.2"
-    reference.secret_id = create_file(tx, op, SECRET, version).id
+    [reference] = getattr(service.spec.task.container, f"{kind.word}s")
+    setattr(reference, f"{kind.word}_name", "shop_key.2")
+    setattr(reference, f"{kind.word}_id", add_version(tx, op, kind, 2, b"manual").id)
     services.update_service(tx, op, service.id, service.spec)
 
 
@@ -61,10 +67,30 @@ async def test_the_commit_after_a_failed_one_completes_its_rotation():
         assert values(world) == {"new"}
 
 
-async def rotate_and_remove(world):
-    await world.do(rotate)
+async def rotate_and_remove(world, kind=SECRET):
+    await world.do(rotate, kind)
     await asyncio.sleep(200)
-    await world.do(remove_file, SECRET, "shop_key")
+    await world.do(remove_file, kind, "shop_key")
+
+
+@pytest.mark.parametrize("kind", [SECRET, CONFIG], ids=["secret", "config"])
+@on_virtual_time
+async def test_a_removed_value_stays_away_through_many_versions_and_a_new_root(kind):
+    async with followed() as world:
+        await world.follow(shop("old", 1, kind))
+        await rotate_and_remove(world, kind)
+        for number in range(3, 70):
+            await world.do(add_version, kind, number, b"%d" % number)
+            await world.do(remove_file, kind, f"shop_key.{number}")
+        await change_cluster(world, lambda cluster: setattr(cluster.root_ca, "private_key", b"another"))
+        for version in (2, 3):
+            await world.push(shop("old", version, kind))
+            assert (world.container().env, values(world, kind)) == ([f"V={version}"], {"manual"})
+            assert len(world.store.followed_stacks.by_name("shop").removed_versions) == 1
+        for value in ("new", "old"):
+            await world.push(shop(value, 3, kind))
+            assert values(world, kind) == {value}
+        assert not world.store.followed_stacks.by_name("shop").removed_versions
 
 
 @on_virtual_time

@@ -29,7 +29,7 @@ VALUES |= {"ReleaseConfig.command", "BackupPlan.before", "BackupPlan.after", "Ba
 # The fields that no user gets.
 WITHHELD = """
 ContainerSpec.registry_auth SecretSpec.data ReplacedVariables.accepted RootCa.private_key RootRotation.private_key
-Secret.removed_values Cluster.unlock_key Invitation.secret_hash Invitation.authority
+Secret.removed_values RemovedVersion.digest Cluster.unlock_key Invitation.secret_hash Invitation.authority
 """
 # The other fields that could hold values by their type or name, and that a viewer or an operator may get. They hold
 # names, certificates or digests, or their call checks the caller's stacks.
