@@ -14,6 +14,7 @@ from typing import Any
 from flota.docker_api.docker_swarm import DockerSwarm, Json
 from flota.docker_api.migration_data import Hold, VolumesHere, hold_of
 from flota.docker_api.migration_differences import differences, make_portable
+from flota.docker_api.migration_traefik import Traefik
 from flota.docker_api.translation import requests
 from flota.docker_api.translation.fields import Fields
 from flota.rpc.errors import FlotaError
@@ -43,6 +44,8 @@ class ThisSwarm:
     # By id.
     network_names: Mapping[str, str] = field(default_factory=dict)
     seeded_volumes: Collection[str] = ()
+    # The names of Traefik's entry points that configs define.
+    entry_points: Collection[str] = ()
 
     def has(self, kind: str, name: str) -> bool:
         return name in self.names.get(kind, ())
@@ -125,14 +128,22 @@ def plan(
     steps += [_unless_lacking(step, missing) for step in services]
     specs = [step.spec for step in steps if isinstance(step.spec, ServiceSpec)]
     proxies = [spec for spec in specs if web_port(spec) or reads_labels(spec)]
-    return MigrationPlan([_with_routes(step, proxies) for step in steps], _labels(source.nodes))
+    # A Traefik that is here already applies its own rules.
+    traefik = Traefik.among(one for one in source.services if not here.has("service", _name(one)))
+    return MigrationPlan([_with_routes(step, proxies, traefik, here) for step in steps], _labels(source.nodes))
 
 
-def _with_routes(step: Step, proxies: list[ServiceSpec]) -> Step:
+def _name(given: Json) -> str:
+    return str((given.get("Spec") or {}).get("Name", ""))
+
+
+def _with_routes(step: Step, proxies: list[ServiceSpec], traefik: Traefik | None, here: ThisSwarm) -> Step:
     """Convert a service's Traefik labels to routes, unless one of the `proxies` will handle the labels."""
     if not isinstance(step.spec, ServiceSpec):
         return step
     warnings = follow_labels(step.spec, ServiceSpec(), proxy_among(step.spec, proxies))
+    if traefik is not None and (why := traefik.refusal(step.spec, here.entry_points)):
+        return Step("service", step.name, None, why)
     places = ", ".join(dict.fromkeys(map(place_of, step.spec.routes)))
     routes = [f"its labels for Traefik become routes: {places}"] if places else []
     return replace(step, notes=(*step.notes, *routes, *warnings))

@@ -27,13 +27,16 @@ lazy from flota.rpc.errors import FlotaError, names_in
 lazy from flota.specs.errors import SpecError
 lazy from flota.specs.findings import PORT_CLOSED
 lazy from flota.specs.messages.error_reasons import refused_change
+lazy from flota.specs.routing.definitions import read_file
+lazy from flota.specs.routing.reverse_proxy import MIDDLEWARES, PURPOSE
 lazy from flota.specs.rules.files import check_file_spec
+lazy from flota.specs.versions import without_replaced
 lazy from flota.terminal.content import read_content
 lazy from flota.terminal.output.objects import print_data
 lazy from flota.v1 import control_pb2 as control
 lazy from flota.v1 import specs_pb2 as specs
 lazy from flota.v1.control_pb2 import CheckChangesRequest, GetClusterRequest, UpdateClusterRequest
-lazy from flota.v1.objects_pb2 import Node
+lazy from flota.v1.objects_pb2 import Config, Node
 lazy from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
 
 # SwarmKit's limit.
@@ -213,7 +216,17 @@ async def _this_swarm(session: Session) -> ThisSwarm:
     }
     specs = {each.spec.annotations.name: each.spec for each in services}
     network_names = {each.id: each.spec.annotations.name for each in networks}
-    return ThisSwarm(names, specs, network_names, await _seeded_volumes(session, nodes))
+    return ThisSwarm(names, specs, network_names, await _seeded_volumes(session, nodes), _entry_points(configs))
+
+
+def _entry_points(configs: Sequence[Config]) -> set[str]:
+    """Return the names of Traefik's entry points that the configs define."""
+    names: set[str] = set()
+    for config in without_replaced(one for one in configs if one.spec.annotations.labels.get(PURPOSE) == MIDDLEWARES):
+        # The content may be hidden from the user.
+        with suppress(SpecError):
+            names.update(read_file(config.spec.data).kinds.get("entry point", ()))
+    return names
 
 
 async def _seeded_volumes(session: Session, nodes: Sequence[Node]) -> set[str]:

@@ -4,10 +4,13 @@ import copy
 import json
 import os
 import re
+import shlex
 import sys
 
 import pytest
 
+from flota.specs.routing.catalog import Catalog
+from flota.specs.routing.resolving import resolve
 from tests.unit.worker.images.odd_registry import odd_registry
 
 # Stands in for `ssh HOST docker system dial-stdio`.
@@ -87,6 +90,27 @@ def test_a_port_that_a_firewall_would_close_is_refused_before_anything_is_create
     node.description.closed_ports[0].last = 8079
     swarm.run(swarm.cluster.put(node))
     assert migrate("--apply").status == 0
+
+
+def test_a_route_keeps_the_middleware_of_traefiks_entry_point(swarm, docker, migrate, flota, tmp_path):
+    flags = ["--entrypoints.public.address=:8080", "--entrypoints.public.http.middlewares=office@swarm"]
+    docker["services"] = app, traefik = service("app"), service("traefik", Image="traefik:3", Args=flags)
+    traefik["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": 8080, "PublishedPort": 80}]}
+    app["Spec"]["Labels"] = {
+        "traefik.http.routers.app.rule": "Host(`a.b`)",
+        "traefik.http.middlewares.office.ipallowlist.sourcerange": "10.0.5.0/24",
+    }
+    assert "! service" not in migrate().out
+    done = migrate("--apply", "--skip", "traefik")
+    assert (done.status, stored(swarm)) == (1, {})
+
+    _, content, _, _, *words, _ = shlex.split(re.search(r"first run: (.+)", done.out)[1])
+    (tmp_path / "piped").write_text(content)
+    assert flota(*words, str(tmp_path / "piped")).status == 0
+    assert migrate("--apply", "--skip", "traefik").status == 0
+    store = swarm.cluster.store
+    [route] = resolve(store.services.by_name("app"), Catalog.of([store.cluster], store.services, store.configs))
+    assert (route.resolution.closed, "10.0.5.0/24" in str(route.resolution.steps)) == ("", True)
 
 
 def test_an_empty_secret_is_refused_before_anything_is_created(swarm, docker, migrate, tmp_path):

@@ -81,11 +81,56 @@ def test_traefik_labels_become_routes_unless_traefik_is_migrated_too() -> None:
 def test_labels_are_left_to_a_traefik_of_the_same_stack_on_any_port(stack: str, hosts: list[str]) -> None:
     def service(name: str, stack: str, labels: dict[str, str]) -> dict[str, Any]:
         labels = labels | {"com.docker.stack.namespace": stack}
-        return {"Spec": {"Name": name, "Labels": labels, "TaskTemplate": {"ContainerSpec": {"Image": name}}}}
+        container = {"Image": name, "Args": ["--entrypoints.web.address=:80"]}
+        return {"Spec": {"Name": name, "Labels": labels, "TaskTemplate": {"ContainerSpec": container}}}
 
     services = [service("app", "shop", {"traefik.http.routers.r.rule": "Host(`a.b`)"}), service("traefik", stack, {})]
     step = plan(DockerSwarm(services=services), ThisSwarm(), {}).steps[0]
     assert [route.host for route in step.spec.routes] == hosts
+
+
+WEB = "--entrypoints.web.address=:80"
+
+
+@pytest.mark.parametrize(
+    ("container", "entry_points", "why"),
+    [
+        ({"Args": [WEB]}, "web", ""),
+        ({"Args": [WEB, "--entrypoints.admin.http.middlewares=a"]}, "web", ""),
+        ({"Args": [WEB, "--entrypoints.admin.http.middlewares=a"]}, "", "entry point admin"),
+        ({"Args": ["--entryPoints.web.http.middlewares", "a, b"]}, "web", '"a, b"'),
+        ({"Args": [f"--entrypoints.web.http.middlewares[{n}]=m{n}" for n in (0, 1)]}, "web", '"m0,m1"'),
+        ({"Env": ["TRAEFIK_ENTRYPOINTS_WEB_HTTP_TLS_OPTIONS=mtls@file"]}, "web", "mtls@file"),
+        ({}, "web", "Docker does not show them"),
+        ({"Args": [WEB], "Mounts": [{"Target": "/etc/traefik/traefik.yml"}]}, "web", "Docker does not show them"),
+        ({"Image": "traefik/whoami"}, "web", ""),
+    ],
+)
+def test_labels_become_routes_only_with_the_rules_of_their_entry_points(container, entry_points, why) -> None:
+    def service(name: str, container: dict[str, Any], **more: Any) -> dict[str, Any]:
+        return {"Spec": {"Name": name, "TaskTemplate": {"ContainerSpec": {"Image": name} | container}, **more}}
+
+    labels = {"traefik.http.routers.r.rule": "Host(`a.b`)", "traefik.http.routers.r.entrypoints": entry_points}
+    source = DockerSwarm(services=[service("app", {}, Labels=labels), service("db", {}), service("traefik", container)])
+    made = plan(source, ThisSwarm(), {}, {("service", "traefik")})
+    assert [step.name for step in made.blocked] == ["app"] * bool(why)
+    assert why in made.steps[0].why
+    assert not plan(source, ThisSwarm(entry_points={"web", "admin"}), {}, {("service", "traefik")}).blocked
+
+
+@pytest.mark.parametrize(
+    ("exposes", "enable", "hosts"),
+    [("false", "", None), ("false", "true", ["a.b"]), ("false", "false", []), ("true", "", ["a.b"])],
+)
+def test_a_service_that_traefik_does_not_expose_gets_no_route(exposes, enable, hosts) -> None:
+    labels = {"traefik.http.routers.r.rule": "Host(`a.b`)"} | ({"traefik.enable": enable} if enable else {})
+    traefik = {"Image": "traefik:3", "Args": [WEB, f"--providers.swarm.exposedByDefault={exposes}"]}
+    services = [
+        {"Spec": {"Name": "app", "Labels": labels, "TaskTemplate": {"ContainerSpec": {"Image": "app"}}}},
+        {"Spec": {"Name": "traefik", "TaskTemplate": {"ContainerSpec": traefik}}},
+    ]
+    step = plan(DockerSwarm(services=services), ThisSwarm(), {}, {("service", "traefik")}).steps[0]
+    assert (step.spec and [route.host for route in step.spec.routes]) == hosts
 
 
 def test_notes_mention_volumes_constraints_and_node_labels() -> None:

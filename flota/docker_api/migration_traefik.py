@@ -1,0 +1,119 @@
+"""Finds the access rules of a Docker swarm's Traefik that no label has, such as an entry point's middlewares. Pure.
+
+Routes from labels would answer without them. flota reads the rules of entry points from a config.
+"""
+
+import json
+import re
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import pairwise
+
+from flota.docker_api.docker_swarm import Json
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.routing.reverse_proxy import MIDDLEWARES, PURPOSE
+from flota.specs.syntax.traefik import Sections, is_true, reads_labels, traefik_labels
+from flota.v1.specs_pb2 import ServiceSpec
+
+_RULES = frozenset({"http.middlewares", "http.tls.options"})
+_OPTION = re.compile(
+    r"entrypoints\.([^.]+)\.(address|asdefault|http\.middlewares|http\.tls\.options)(?:\[\d+\])?", re.IGNORECASE
+)
+_EXPOSING = ("providers.docker.exposedbydefault", "providers.swarm.exposedbydefault")
+_STATIC_FILES = ("/traefik.toml", "/traefik.yaml", "/traefik.yml")
+_CREATE = f"flota config create --label {PURPOSE}={MIDDLEWARES}"
+
+
+@dataclass(frozen=True)
+class Traefik:
+    """What Docker's API shows of Traefik's static settings."""
+
+    name: str
+    # Empty if they are in a file.
+    entry_points: Sections
+    exposes_by_default: bool = True
+
+    @classmethod
+    def among(cls, services: Iterable[Json]) -> Traefik | None:
+        """Read Docker's JSON, because a Traefik that flota cannot run has no spec."""
+        specs = [spec for one in services if _is_traefik(spec := one.get("Spec") or {})]
+        if with_file := [spec for spec in specs if _has_static_file(_container(spec))]:
+            return cls(with_file[0].get("Name", ""), {})
+        entry_points: Sections = {}
+        for spec in specs:
+            for name, option, value in _options(spec):
+                options = entry_points.setdefault(name, {})
+                options[option] = f"{options[option]},{value}" if option in _RULES & options.keys() else value
+        settings = (one for spec in specs for one in _settings(_container(spec)))
+        exposes = all(is_true(value) for key, value in settings if key.lower() in _EXPOSING)
+        return cls(specs[0].get("Name", ""), entry_points, exposes) if specs else None
+
+    def refusal(self, spec: ServiceSpec, defined: Collection[str]) -> str:
+        """Return why the service's routes could lack access rules, or "". This swarm has the entry points `defined`."""
+        routers = [route.router for route in spec.routes if route.HasField("router")]
+        if routers and not self.exposes_by_default and "traefik.enable" not in map(str.lower, traefik_labels(spec)):
+            return (
+                f"{self.name} does not expose it, but flota would; "
+                "first add traefik.enable=false to its labels for Traefik, in Docker and in its Compose file"
+            )
+        config = shell_words(f"{self.name}-entry-points")
+        if routers and not self.entry_points and not defined:
+            return (
+                f"the entry points of {self.name} may add access rules to its routers, and Docker does not show them; "
+                f"first store Traefik's file with entryPoints: {_CREATE} {config} traefik.yml"
+            )
+        guarded = {name: options for name, options in self.entry_points.items() if _RULES & options.keys()}
+        missing = {name: options for name, options in guarded.items() if name not in defined}
+        used = sorted(missing.keys() & {name for router in routers for name in router.entry_points or missing})
+        if not used:
+            return ""
+        return (
+            f"its routes would lack the middlewares or TLS options of Traefik's entry point {', '.join(used)}; "
+            f"first run: echo {shell_words(json.dumps({'entryPoints': missing}))} | {_CREATE} {config} -"
+        )
+
+
+def _container(spec: Json) -> Json:
+    return (spec.get("TaskTemplate") or {}).get("ContainerSpec") or {}
+
+
+def _is_traefik(spec: Json) -> bool:
+    given, outline = _container(spec), ServiceSpec()
+    outline.task.container.image = given.get("Image") or ""
+    for mount in given.get("Mounts") or ():
+        outline.task.container.mounts.add(source=mount.get("Source"))
+    return reads_labels(outline)
+
+
+def _has_static_file(container: Json) -> bool:
+    """Traefik then ignores its flags and variables."""
+    files = (*(container.get("Configs") or ()), *(container.get("Secrets") or ()))
+    paths = [f"/{(one.get('File') or {}).get('Name')}" for one in files]
+    paths += [mount.get("Target") or "" for mount in container.get("Mounts") or ()]
+    is_named = any(key.lower() == "configfile" for key, _ in _flags(container))
+    return is_named or any(path.endswith(_STATIC_FILES) for path in paths)
+
+
+def _flags(container: Json) -> Iterator[tuple[str, str]]:
+    words = (*(container.get("Command") or ()), *(container.get("Args") or ()), "-")
+    for word, following in pairwise(words):
+        if word.startswith("-"):
+            key, equals, value = word.lstrip("-").partition("=")
+            yield key, value if equals else "true" if following.startswith("-") else following
+
+
+def _settings(container: Json) -> Iterator[tuple[str, str]]:
+    for key, _, value in (line.partition("=") for line in container.get("Env") or () if line.startswith("TRAEFIK_")):
+        yield key.removeprefix("TRAEFIK_").lower().replace("_", "."), value
+    yield from _flags(container)
+
+
+def _options(spec: Json) -> Iterator[tuple[str, str, str]]:
+    """Yield the entry point, name and value of each option. An address gets the port that clients use."""
+    ports = (spec.get("EndpointSpec") or {}).get("Ports") or ()
+    published = {str(one.get("TargetPort")): one["PublishedPort"] for one in ports if one.get("PublishedPort")}
+    for key, value in _settings(_container(spec)):
+        if found := _OPTION.fullmatch(key):
+            option = found[2].lower()
+            port = published.get(value.removesuffix("/tcp").rpartition(":")[2]) if option == "address" else None
+            yield found[1], option, f":{port}" if port else value
