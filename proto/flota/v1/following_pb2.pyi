@@ -572,6 +572,30 @@ class FollowedStack(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class RemovedVersion(_message.Message):
+        """A version of one of the stack's secrets or configs that was removed after a rotation."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        ENTRY_FIELD_NUMBER: _builtins.int
+        DIGEST_FIELD_NUMBER: _builtins.int
+        entry: _builtins.str
+        """As in StackRevision.objects."""
+        digest: _builtins.bytes
+        """Of its plain name and content. It shows whether a commit still has that content."""
+        def __init__(
+            self,
+            *,
+            entry: _builtins.str = ...,
+            digest: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "entry", b"entry"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -580,10 +604,11 @@ class FollowedStack(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     ACCEPTED_INDEX_FIELD_NUMBER: _builtins.int
     REPLACED_VARIABLES_FIELD_NUMBER: _builtins.int
+    REMOVED_VERSIONS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     accepted_index: _builtins.int
-    """The Raft index of the last `stack follow`, by which the owner has accepted the secrets and configs of that time."""
+    """Before release 0.12.0, `stack follow` accepted the secrets and configs of its time, and stored its Raft index here."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -598,6 +623,10 @@ class FollowedStack(_message.Message):
     def replaced_variables(self) -> Global___FollowedStack.ReplacedVariables:
         """Withheld from clients."""
 
+    @_builtins.property
+    def removed_versions(self) -> _containers.RepeatedCompositeFieldContainer[Global___FollowedStack.RemovedVersion]:
+        """Each stays until a commit has other content. Withheld from clients."""
+
     def __init__(
         self,
         *,
@@ -609,10 +638,11 @@ class FollowedStack(_message.Message):
         status: Global___FollowStatus | None = ...,
         accepted_index: _builtins.int = ...,
         replaced_variables: Global___FollowedStack.ReplacedVariables | None = ...,
+        removed_versions: _abc.Iterable[Global___FollowedStack.RemovedVersion] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "owner", b"owner", "replaced_variables", b"replaced_variables", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_index", b"accepted_index", "id", b"id", "meta", b"meta", "name", b"name", "owner", b"owner", "replaced_variables", b"replaced_variables", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_index", b"accepted_index", "id", b"id", "meta", b"meta", "name", b"name", "owner", b"owner", "removed_versions", b"removed_versions", "replaced_variables", b"replaced_variables", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
