@@ -200,7 +200,9 @@ class Submission:
     async def _check_inputs(self, planned: Planned) -> InputCheck:
         """Check the plan with the rights of the operators whose inputs it uses. Raises PermissionDenied."""
         tx = await self.op.trial()
-        check = InputCheck(tx, planned, tx.followed_stacks.get(self.followed_id), self.inputs)
+        check = InputCheck(
+            tx, planned, tx.followed_stacks.get(self.followed_id), self.inputs, self.op.caller_in(tx).user
+        )
         for step in planned.plan.steps:
             try:
                 check.check(step)

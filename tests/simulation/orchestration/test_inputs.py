@@ -498,6 +498,18 @@ async def test_an_admins_own_deploy_gives_her_config_no_host_access(team, keys, 
 
 
 @on_virtual_time
+async def test_an_admin_gives_another_stacks_config_to_a_service_without_host_access(team):
+    async with team() as world:
+        bob = User(name="bob", role=UserRole.USER_ROLE_OPERATOR, serial="1", stacks=["bank"])
+        await change_cluster(world, lambda cluster: cluster.users["bob"].CopyFrom(bob))
+        await world.store_file("bank_script", "his", "bob", CONFIG, "bank")
+        stack = Servers.stack_of(web("configs: [script]", SCRIPT.replace("shop_", "bank_")))
+        await world.submit("ApplyStack", DeployInput(spec=stack))
+        await asyncio.sleep(100)
+        assert world.container().configs[0].config_name == "bank_script"
+
+
+@on_virtual_time
 async def test_an_admins_rollback_warns_of_her_config(team):
     async with team() as world:
         await world.store_file("shop_script", "one", "eve", CONFIG)
