@@ -44,11 +44,11 @@ async def following_writes(task: Task, files: Files, report: Callable[[str], Non
 
 
 async def save_writes(task: Task, status: TaskStatus, files: Files) -> bool:
-    """Save what a replica or canary has written to its own copies. Return False if some writes are still unsaved.
+    """Save what a replica, canary or job has written to its own copies. Return False if some writes are unsaved.
 
     Call it between the program's end and the container's removal, which must then keep the log until it returns True.
     """
-    if not task.service_id or not (is_replica(task) or is_canary(task)) or task.HasField("job_iteration"):
+    if not task.service_id or not (is_replica(task) or is_canary(task)):
         return True
     is_saved = True
     for index, mount in enumerate(task.spec.container.mounts):
@@ -74,7 +74,7 @@ async def hand_on_writes(task: Task, status: TaskStatus, files: Files) -> None:
 
 
 async def save_left_files(task: Task, status: TaskStatus, files: Files) -> dict[str, str]:
-    """Save the files that an ended command has left in place of volumes. Return `ContainerStatus.left_files`.
+    """Save the files that an ended command or job has left in place of volumes. Return `ContainerStatus.left_files`.
 
     Those in place of a named volume get a new volume. The others are merged into one for each path, because every
     release may leave a log or a cache there.

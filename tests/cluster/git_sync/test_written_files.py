@@ -19,6 +19,15 @@ services:
     deploy: {update_config: {monitor: 500ms}, rollback_config: {monitor: 0s}, replicas: 1}
     volumes: ["./app:/app", "./shop.db:/shop.db", "./app/conf:/app/conf:ro"]
 """
+JOBS = """
+  once: &job
+    image: web:1
+    command: sh /app/job
+    deploy: {mode: replicated-job}
+    volumes: ["./app:/app", /app/conf]
+  nightly: {<<: *job, x-flota: {schedule: "@yearly"}}
+  scratch: {<<: *job, command: sh -c "date >/data/dump", volumes: ["./app:/app", /data]}
+"""
 
 
 class Project:
@@ -148,7 +157,7 @@ def test_no_task_sees_the_list_of_shipped_files(make_lab, tmp_path: Path) -> Non
     assert ".flota-files/list" in shop.files("shop_app")
 
 
-def test_neither_a_command_nor_a_rollback_drops_files(make_lab, tmp_path: Path) -> None:
+def test_no_command_job_or_rollback_drops_files(make_lab, tmp_path: Path) -> None:
     m1 = make_lab(1, 0).nodes["m1"]
     (tmp_path / "Dockerfile").write_text("FROM busybox\nRUN mkdir -m 777 /data && echo 1 >/data/seed\nVOLUME /data\n")
     m1.flota("image", "build", "--network", "none", "-t", "web:1", str(tmp_path))
@@ -168,6 +177,15 @@ def test_neither_a_command_nor_a_rollback_drops_files(make_lab, tmp_path: Path) 
     assert shop.run("cat /shop.db") == "1"
     m1.flota("stack", "rollback", "shop")
     assert shop.run("cat /app/upload /shop.db") == "photo 1 row"
+
+    # What a job writes to an unnamed volume is disposable.
+    shop.text += JOBS
+    shop.write(**{"app/job": "cat /app/main /data/seed | tee /app/report /data/dump /app/conf/scratch"})
+    shop.deploy()
+    m1.flota("service", "run", "shop_nightly")
+    saved = {"report": "1 1", "dump": "1 1"}
+    wait_until(lambda: shop.files("shop_once.") == shop.files("shop_nightly.") == saved, "the jobs' files", 60)
+    assert not shop.volumes("shop_scratch")
     assert "stay in volume" not in m1.exec(["flota", "stack", "rm", "--volumes", "shop"]).stderr
     assert not shop.volumes("shop")
 
