@@ -20,6 +20,7 @@ from pathlib import Path
 
 from flota.base.files.descriptors import Closing
 from flota.base.files.durable_files import write_durably
+from flota.base.files.file_systems import file_system_of
 from flota.base.files.format_versions import Unreadable, existing, json_text, to_dataclass
 from flota.base.files.path_checks import exists, is_dir
 from flota.worker.volumes.copy_up import has_data
@@ -147,14 +148,3 @@ def _is_volatile(path: Path) -> bool:
     """Whether the path is on one of the system's own temporary file systems, where data is expected to vanish."""
     devices = {os.stat(one).st_dev for one in _VOLATILE if is_dir(one)}
     return path.stat().st_dev in devices and file_system_of(path) == "tmpfs"
-
-
-def file_system_of(path: Path) -> str:
-    """The type of the path's file system, from the columns of proc_pid_mountinfo(5); empty if it is not listed."""
-    device = path.stat().st_dev
-    with open("/proc/self/mountinfo") as lines:
-        for fields in map(str.split, lines):
-            if fields[2] == f"{os.major(device)}:{os.minor(device)}":
-                # A share that is mounted as nfs is listed as nfs4 if the server has that version.
-                return fields[fields.index("-", 6) + 1].removesuffix("4")
-    return ""

@@ -10,6 +10,12 @@ from flota.base.files import small_files
 
 # The number of calls that must fail in a row, since one error proves no failed disk.
 _PROBES = 3
+# The types of network and cluster file systems, as `file_system_of` gives them.
+_ON_NETWORK = {
+    "afs", "beegfs", "ceph", "cifs", "gfs2", "gpfs", "lustre", "nfs", "ocfs2", "smb3",
+    "fuse.ceph", "fuse.ceph-fuse", "fuse.gcsfuse", "fuse.glusterfs", "fuse.juicefs", "fuse.mfs", "fuse.moosefs",
+    "fuse.rclone", "fuse.s3fs", "fuse.seaweedfs", "fuse.sshfs",
+}  # fmt: skip
 
 
 class FileSystem(NamedTuple):
@@ -69,6 +75,24 @@ def mount_point(directory: str) -> str:
         os.fsdecode(line.split()[1]).replace("\\040", " ") for line in small_files.read("/proc/mounts").splitlines()
     }
     return next((str(one) for one in (path, *path.parents) if str(one) in mounted), "/")
+
+
+def file_system_of(path: Path) -> str:
+    """The type of the path's file system, from the columns of proc_pid_mountinfo(5); empty if it is not listed."""
+    device = path.stat().st_dev
+    with open("/proc/self/mountinfo") as lines:
+        for fields in map(str.split, lines):
+            if fields[2] == f"{os.major(device)}:{os.minor(device)}":
+                # A share that is mounted as nfs is listed as nfs4 if the server has that version.
+                return fields[fields.index("-", 6) + 1].removesuffix("4")
+    return ""
+
+
+def is_on_network(path: Path) -> bool:
+    """Whether the path is on a network or cluster file system. Blocks. Raises OSError."""
+    # statfs(2) triggers an automount, which stat(2) does not.
+    os.statvfs(path)
+    return file_system_of(path) in _ON_NETWORK
 
 
 def _has_failed(device: int) -> bool:

@@ -48,15 +48,17 @@ async def download(
             pass
 
 
-async def archive_head(session: Session, task: str, path: str, size: int, seconds: float) -> bytes:
-    """Return the start of a path's archive, within these limits. Raises CommandFailed, AioRpcError."""
+async def archive_head(session: Session, task: str, path: str, size: int, seconds: float) -> tuple[bytes, bool]:
+    """Return as much of a path's archive as arrives within these limits, and whether that is all of it."""
     head = bytearray()
     start = CopyStart(task=task, path=path, operation=CopyStart.OPERATION_READ)
-    with suppress(TimeoutError):
+    with suppress(TimeoutError, CommandFailed, grpc.aio.AioRpcError):
         async with asyncio.timeout(seconds), _call(session, start) as (call, _):
-            while len(head) < size and (chunk := await _read(call)):
+            while len(head) < size:
+                if not (chunk := await _read(call)):
+                    return bytes(head), True
                 head += chunk
-    return bytes(head)
+    return bytes(head), False
 
 
 async def upload(

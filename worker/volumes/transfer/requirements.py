@@ -1,11 +1,11 @@
 """Checks that this node has the paths and devices that a task needs."""
 
 import asyncio
-import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from flota.base.files.file_systems import is_on_network
 from flota.base.files.path_checks import exists, is_char_device, is_socket
 from flota.specs.volumes.missing_source import DOCKER_SOCKETS
 from flota.v1.types_pb2 import Mount
@@ -14,16 +14,9 @@ from flota.worker.runtime.configuration import devices, mount_config
 from flota.worker.runtime.container import BadContainer
 from flota.worker.runtime.filesystem import network_shares
 from flota.worker.runtime.filesystem.engine_socket import is_other_engine
-from flota.worker.volumes.storage_markers import file_system_of
 
 # Timeout in seconds for checking a path, which may be on a network share.
 _PATH_TIMEOUT = 10.0
-# The types of network and cluster file systems, as `file_system_of` gives them.
-_SHARED = {
-    "afs", "beegfs", "ceph", "cifs", "gfs2", "gpfs", "lustre", "nfs", "ocfs2", "smb3",
-    "fuse.ceph", "fuse.ceph-fuse", "fuse.gcsfuse", "fuse.glusterfs", "fuse.juicefs", "fuse.mfs", "fuse.moosefs",
-    "fuse.rclone", "fuse.s3fs", "fuse.seaweedfs", "fuse.sshfs",
-}  # fmt: skip
 
 
 async def check(request: CheckTaskRequest) -> list[str]:
@@ -55,11 +48,7 @@ async def check(request: CheckTaskRequest) -> list[str]:
 
 
 def _is_shared(path: Path) -> bool:
-    if is_socket(path) or is_char_device(path):
-        return True
-    # statfs(2) triggers an automount, which stat(2) does not.
-    os.statvfs(path)
-    return file_system_of(path) in _SHARED
+    return is_socket(path) or is_char_device(path) or is_on_network(path)
 
 
 def describe(request: CheckTaskRequest) -> CheckTaskResponse:

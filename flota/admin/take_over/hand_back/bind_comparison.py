@@ -1,6 +1,7 @@
-"""Finds the bind mounts whose files on another node are newer than those that Docker would start on.
+"""Finds the bind mounts whose files on another node may be newer than those that Docker would start on.
 
-The same path may be shared storage, so only a file that differs counts.
+The same path may be shared storage. A path passes if no file differs, and if either all were compared or it is on a
+network file system.
 """
 
 import asyncio
@@ -10,11 +11,11 @@ import tarfile
 from contextlib import suppress
 from pathlib import Path
 
-import grpc
-
 from flota.admin.take_over.hand_back.facts import Facts, RemoteBind
+from flota.base.files import path_checks
+from flota.base.files.file_systems import is_on_network
+from flota.specs.task_states import is_wanted
 from flota.specs.volumes.claims import claims_of
-from flota.terminal.failures import CommandFailed
 from flota.terminal.session import Session
 from flota.terminal.streams.copying import archive_head
 from flota.v1.objects_pb2 import Task
@@ -36,20 +37,26 @@ async def find_remote_binds(session: Session, facts: Facts) -> list[RemoteBind]:
     for path, (task, mount) in remote.items():
         if "{{" in path or task.node_id not in nodes:
             continue
+        first, is_complete = await _newer_files(session, task, mount)
         # On shared storage, a program may have removed a file since the first reading.
-        first = await _newer_files(session, task, mount)
-        if lasting := first and first & await _newer_files(session, task, mount):
+        if lasting := first and first & (await _newer_files(session, task, mount))[0]:
             found.append(RemoteBind(path, nodes[task.node_id], min(lasting)))
+        elif not is_complete and is_wanted(task) and not await asyncio.to_thread(_is_share, path):
+            is_file = await asyncio.to_thread(path_checks.is_file, path)
+            found.append(RemoteBind(path, nodes[task.node_id], path if is_file else "", is_compared=False))
     return found
 
 
-async def _newer_files(session: Session, task: Task, mount: Mount) -> set[str]:
-    with suppress(grpc.aio.AioRpcError, CommandFailed):
-        archive = await archive_head(session, task.id, mount.target, _COMPARED_BYTES, _READ_SECONDS)
-        nested = [Path(other.target) for other in task.spec.container.mounts if other.target != mount.target]
-        hidden = [target.relative_to(mount.target) for target in nested if target.is_relative_to(mount.target)]
-        return await asyncio.to_thread(newer_files, archive, Path(mount.source), hidden)
-    return set()
+def _is_share(path: str) -> bool:
+    return path_checks.exists(path) and is_on_network(Path(path))
+
+
+async def _newer_files(session: Session, task: Task, mount: Mount) -> tuple[set[str], bool]:
+    """Return the newer files that were found, and whether all files were compared."""
+    archive, is_complete = await archive_head(session, task.id, mount.target, _COMPARED_BYTES, _READ_SECONDS)
+    nested = [Path(other.target) for other in task.spec.container.mounts if other.target != mount.target]
+    hidden = [target.relative_to(mount.target) for target in nested if target.is_relative_to(mount.target)]
+    return await asyncio.to_thread(newer_files, archive, Path(mount.source), hidden), is_complete
 
 
 def newer_files(archive: bytes, directory: Path, hidden: list[Path]) -> set[str]:

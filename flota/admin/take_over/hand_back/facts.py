@@ -37,8 +37,10 @@ class RemoteBind(NamedTuple):
 
     path: str
     node: Node
-    # A file that this machine lacks, or has in an older version.
+    # A file that this machine lacks, or has in an older version. It is `path` if that is a file.
     newer_file: str
+    # False if the comparison was cut short before it found a newer file.
+    is_compared: bool = True
 
 
 @dataclass

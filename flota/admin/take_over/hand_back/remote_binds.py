@@ -18,7 +18,10 @@ _RSYNC = ("rsync", "-asHAXS", "--numeric-ids", "--delete")
 def conflicts(facts: Facts) -> Iterator[str]:
     for bind in facts.remote_binds:
         node = node_name(bind.node)
-        yield f"flota serves {bind.path} from node {node}, which has a newer {bind.newer_file} than this machine"
+        if bind.is_compared:
+            yield f"flota serves {bind.path} from node {node}, which has a newer {bind.newer_file} than this machine"
+        else:
+            yield f"flota serves {bind.path} from node {node}, and could not compare all its files with this machine's"
 
 
 def copy_commands(facts: Facts) -> list[str]:

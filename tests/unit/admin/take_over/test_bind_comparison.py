@@ -5,10 +5,16 @@ import os
 import shutil
 import tarfile
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from flota.admin.take_over.hand_back import bind_comparison, remote_binds
 from flota.admin.take_over.hand_back.bind_comparison import newer_files
+from flota.admin.take_over.hand_back.facts import Facts
+from flota.v1.objects_pb2 import Node, Task
+from flota.v1.tasks_pb2 import CopyResponse
 
 
 def archive_of(path):
@@ -48,3 +54,44 @@ def test_the_start_of_an_archive_suffices(folders, size, names):
     there, here = folders
     (there / "large").write_bytes(bytes(100_000))
     assert newer_files(archive_of(there)[:size], here, []) == {f"{here}/{name}" for name in names}
+
+
+def session_serving(folder, ending):
+    """Each Copy call sends the folder's archive, and then `ending`."""
+
+    def copy():
+        archive = archive_of(folder)
+        parts = [CopyResponse(data=archive[start : start + 4096]) for start in range(0, len(archive), 4096)]
+        read = AsyncMock(side_effect=[CopyResponse(started={"exists": True}), *parts, ending])
+        return Mock(write=AsyncMock(), read=read)
+
+    return SimpleNamespace(tasks=SimpleNamespace(Copy=copy))
+
+
+@pytest.mark.parametrize(
+    ("size", "ending", "file_system", "desired", "is_refused"),
+    [
+        # Equal files pass only if all of them were compared.
+        (10, None, "ext4", "RUNNING", False),
+        (100_000, None, "ext4", "RUNNING", True),
+        (10, TimeoutError(), "ext4", "RUNNING", True),
+        # A share has the same files on every node.
+        (100_000, None, "nfs", "RUNNING", False),
+        # The remedy stops the writers.
+        (10, TimeoutError(), "ext4", "SHUTDOWN", False),
+    ],
+)
+async def test_files_that_were_not_compared_may_be_newer(
+    folders, monkeypatch, size, ending, file_system, desired, is_refused
+):
+    there, here = folders
+    (there / "film").write_bytes(bytes(size))
+    shutil.copy2(there / "film", here)
+    monkeypatch.setattr(bind_comparison, "_COMPARED_BYTES", 50_000)
+    monkeypatch.setattr("flota.base.files.file_systems.file_system_of", lambda path: file_system)
+    task = Task(node_id="w1", desired_state=f"TASK_STATE_{desired}", status={"state": "TASK_STATE_RUNNING"})
+    task.spec.container.mounts.add(type="TYPE_BIND", source=str(here), target="/data")
+    facts = Facts("shop", Mock(), tasks=[task], nodes=[Node(id="w1", status={"address": "192.0.2.2"})], node_id="m1")
+    facts.remote_binds = await bind_comparison.find_remote_binds(session_serving(there, ending), facts)
+    assert ["could not compare" in text for text in remote_binds.conflicts(facts)] == [True] * is_refused
+    assert all(line.endswith(f"{here}/") for line in remote_binds.copy_commands(facts) if line.startswith("rsync"))

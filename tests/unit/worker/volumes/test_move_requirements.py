@@ -99,7 +99,7 @@ async def test_only_a_foreign_socket_at_dockers_path_is_another_engine(nodes, tm
 @pytest.mark.parametrize(("file_system", "is_shared"), [("", False), ("nfs", True), ("fuse.glusterfs", True)])
 async def test_only_a_source_without_data_of_the_node_is_shared(nodes, tmp_path, monkeypatch, file_system, is_shared):
     if file_system:
-        monkeypatch.setattr(requirements, "file_system_of", lambda path: file_system)
+        monkeypatch.setattr("flota.base.files.file_systems.file_system_of", lambda path: file_system)
     os.mknod(tmp_path / "socket", stat.S_IFSOCK)
     sources = [str(tmp_path / "socket"), "/dev/null", str(tmp_path)]
     answer = await nodes.check_task(NODE, task_with(*(f"type=bind,source={one},target=/data" for one in sources)))
