@@ -97,6 +97,8 @@ class Step:
     declared: ServiceSpec | None = field(default=None, compare=False, repr=False)
     # For a service in a stack deployed from git: the fields to write. None means the whole spec.
     fields: frozenset[str] | None = field(default=None, compare=False, repr=False)
+    # Whether the tasks are replaced only for `depends_on.restart`, and so keep their version.
+    keeps_version: bool = field(default=False, compare=False, repr=False)
     # `note` as a record, if it has steps.
     diagnostic: Diagnostic = field(default=Diagnostic(), compare=False, repr=False)
 
@@ -430,8 +432,8 @@ class _ServicePlanner:
                 continue
             clocks[name], steps[name] = clock, self._step(spec, clock)
             if steps[name].restarts and not step.restarts:
-                note = f"it restarts with {', '.join(ahead)}"
-                steps[name] = replace(steps[name], note="; ".join(filter(None, (steps[name].note, note))))
+                notes = (steps[name].note, f"it restarts with {', '.join(ahead)}")
+                steps[name] = replace(steps[name], note="; ".join(filter(None, notes)), keeps_version=True)
 
     def _step(self, spec: ServiceSpec, clock: _Clock | None = None) -> Step:
         name = spec.annotations.name

@@ -13,9 +13,10 @@ from flota.manager.operations.updates import update_status
 from flota.manager.operations.updates.decision_log import UPDATE, note
 from flota.specs.services.hooks import has_release_task
 from flota.specs.services.service_tasks import comparable, is_another
+from flota.stacks.translation.names import RESTARTS
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
-from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 
 # How many versions that did not pass the gate are remembered. More than the revisions that a service or stack keeps.
 _MAX_UNPASSED = 20
@@ -27,10 +28,18 @@ def is_closed(service: Service) -> bool:
 
 
 def is_new_version(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether `new` changes the tasks, as opposed to only forcing a restart."""
-    restarted = copy.deepcopy(old.task)
-    restarted.force_update = new.task.force_update
-    return is_another(restarted, new.task)
+    """Whether `new` changes the tasks, as opposed to only restarting them."""
+    return is_another(_without_restarts(old.task), _without_restarts(new.task))
+
+
+def _without_restarts(task: TaskSpec) -> TaskSpec:
+    """Return the spec without the counters of `service restart` and `depends_on.restart`."""
+    if not task.force_update and RESTARTS not in task.container.labels:
+        return task
+    plain = copy.deepcopy(task)
+    plain.force_update = 0
+    plain.container.labels.pop(RESTARTS, None)
+    return plain
 
 
 def close(service: Service) -> None:
@@ -59,9 +68,8 @@ def _other_unpassed(service: Service) -> list[str]:
 
 
 def _digest(spec: ServiceSpec) -> str:
-    """Return a hash that identifies a version. It ignores forced restarts and the ids of secrets and configs."""
-    task = comparable(spec.task, spec.task)
-    task.force_update = 0
+    """Return a hash that identifies a version. It ignores restarts and the ids of secrets and configs."""
+    task = comparable(_without_restarts(spec.task), spec.task)
     for secret in task.container.secrets:
         secret.secret_id = ""
     for config in task.container.configs:
