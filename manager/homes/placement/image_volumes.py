@@ -111,6 +111,14 @@ def unshared_paths(service: Service, tables: ReadTables) -> list[str]:
     return [one for one in paths_at_risk(holder_of(service, tables), service.spec.task) if not mount_at(one, mounts)]
 
 
+def received_paths(holder: Task | None) -> list[str]:
+    """The paths at which a named volume of the holder has received the files of an implicit one."""
+    if holder is None:
+        return []
+    kept = holder.status.container.kept_volumes
+    return sorted(path for path in kept if kept[path].startswith(NAMED) and _is_mounted(path, holder))
+
+
 def _is_mounted(path: str, task: Task) -> bool:
     return mount_at(path, task.spec.container.mounts) is not None
 

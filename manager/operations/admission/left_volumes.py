@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from flota.manager.homes.placement.image_volumes import holder_of, received_paths
 from flota.manager.homes.preflight.external_volumes import VolumesOn, found_on_nodes
 from flota.manager.homes.preflight.forecast import is_unknown, nodes_with_files
 from flota.manager.homes.states import lineages
@@ -22,7 +23,9 @@ from flota.specs.messages.diagnostics import Diagnostic, joined, offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.task_templates import example_task, expand
+from flota.specs.syntax.pairs import join_fields
 from flota.specs.task_states import is_replica
+from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.claims import Claim, Scope, claims_of
 from flota.specs.volumes.image_volumes import is_disposable, mount_at, target_of
 from flota.specs.volumes.shipped_files import shipped_at
@@ -180,7 +183,7 @@ def _left_on(
 
 
 def _refusal(left: Sequence[LeftVolume], tables: Transaction) -> Diagnostic:
-    steps = [offer(command, _RUN) for command in _commands(left)]
+    steps = [offer(command, _RUN) for command in _commands(left, tables)]
     stack = left[0].service.spec.annotations.labels.get(STACK, "")
     if tables.followed_stacks.by_name(stack) is not None:
         steps.append(offer(f"flota stack sync {shell_words(stack)}", _RUN))
@@ -204,7 +207,7 @@ def _as_disposable(left: LeftVolume) -> str:
     return f"mount an unnamed volume at {left.target} (`volumes: [{left.target}]`)"
 
 
-def _commands(left: Sequence[LeftVolume]) -> Iterator[str]:
+def _commands(left: Sequence[LeftVolume], tables: ReadTables) -> Iterator[str]:
     """Yield the commands after which the deploy is accepted.
 
     A service that gets other storage must not run without any in between, so `--mount-rm` is only for a dropped mount.
@@ -219,8 +222,18 @@ def _commands(left: Sequence[LeftVolume]) -> Iterator[str]:
             continue
         yield from dict.fromkeys(map(_creation, swapped))
         if targets := dict.fromkeys(one.target for one in volumes if one.replacement is None):
-            flags = " ".join(f"--mount-rm {shell_words(target)}" for target in targets)
-            yield f"flota service update {flags} {shell_words(service)}"
+            yield f"flota service update {shell_words(*_dropping(volumes[0].service, targets, tables), service)}"
+
+
+def _dropping(service: Service, targets: Collection[str], tables: ReadTables) -> Iterator[str]:
+    """Yield the flags with which an update may take the volumes at the targets from the service."""
+    received = received_paths(holder_of(service, tables))
+    for target in targets:
+        # Only an unnamed volume gives up the files of an image's VOLUME (image_volumes.py).
+        yield from ("--mount-add", join_fields([f"target={target}"])) if target in received else ("--mount-rm", target)
+    for plan in service.spec.backups:
+        if (mount := mount_of(plan, service.spec)) is not None and target_of(mount) in targets:
+            yield from ("--backup-rm", f"{plan.to}:{plan.path}")
 
 
 def _creation(left: LeftVolume) -> str:
@@ -245,7 +258,7 @@ async def check_labels(tables: ReadTables, node: Node, changed: Node, op: Operat
         facts = "; ".join(
             f"service {one.successor} would start without the data of volume {one.name} at {one.target}" for one in left
         )
-        steps = joined((offer(command, _RUN) for command in _commands(left)), " and then ")
+        steps = joined((offer(command, _RUN) for command in _commands(left, tables)), " and then ")
         raise FailedPrecondition(
             f"{facts}, because the node's labels are part of that name: to go on without it, first " + steps
         )

@@ -6,6 +6,8 @@ import shlex
 
 import pytest
 
+from flota.v1.backups_pb2 import BackupTarget
+from flota.v1.types_pb2 import ContainerStatus
 from tests.unit.cli.both_clients import CLIENTS, docker, names, send  # noqa: F401 - fixtures
 
 pytestmark = pytest.mark.slow
@@ -64,6 +66,48 @@ def test_a_file_that_drops_or_swaps_a_volume_is_refused_until_its_remedy(swarm, 
     assert swarm.cluster.service("shop_db").spec.task.container.mounts[0].source == "shop_data"
     assert follow_remedy(swarm, flota, refused.err) == [remedy]
     assert deploy(db(*mounts)).status == 0
+
+
+@FLOTA
+@pytest.mark.parametrize(
+    ("kept", "plans", "flags"),
+    [
+        ((), "{to: nas}", "--mount-rm /data --backup-rm nas:"),
+        (
+            ("other:/other",),
+            "{to: nas, path: /data}, {to: nas, path: /other}",
+            "--mount-rm /data --backup-rm nas:/data",
+        ),
+        (("other:/other",), "{to: nas, path: /other}", "--mount-rm /data"),
+    ],
+)
+def test_the_remedy_removes_only_the_backup_plans_of_the_dropped_volume(swarm, flota, deploy, kept, plans, flags):
+    swarm.run(swarm.cluster.put(BackupTarget(id="nas", name="nas", url="/mnt/nas")))
+    assert deploy(f"{db('data:/data', *kept)[:-1]}, x-flota: {{backups: [{plans}]}}}}").status == 0
+    report(swarm)
+    assert follow_remedy(swarm, flota, deploy(db(*kept)).err) == [f"service update {flags} shop_db"]
+    assert [plan.path for plan in swarm.cluster.service("shop_db").spec.backups] == ["/other"] * len(kept)
+    assert deploy(db(*kept)).status == 0
+
+
+@FLOTA
+def test_the_remedy_gives_up_a_volume_that_has_received_the_files_of_an_implicit_one(swarm, flota, deploy):
+    deploy(db("data:/data", "other:/other"))
+    task_id = swarm.run(swarm.cluster.add_task("shop_db", 1, "m1")).id
+
+    def run_task(kept_volumes):
+        task = copy.deepcopy(swarm.cluster.store.tasks.get(task_id))
+        task.spec.CopyFrom(swarm.cluster.service("shop_db").spec.task)
+        task.status.container.CopyFrom(ContainerStatus(container_id="c", kept_volumes=kept_volumes))
+        swarm.run(swarm.cluster.put(task))
+
+    run_task({"/data": "volume:shop_data"})
+    report(swarm)
+    report(swarm, "shop_other")
+    remedy = "service update --mount-add target=/data --mount-rm /other shop_db"
+    assert follow_remedy(swarm, flota, deploy(db()).err) == [remedy]
+    run_task({})
+    assert deploy(db()).status == 0
 
 
 @CLIENTS
