@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
+from flota.specs.volumes.claims import Kind, claims_of
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.image_volumes import is_shipped, target_of
 from flota.specs.volumes.writers import starts_first
@@ -17,10 +18,26 @@ from flota.v1.types_pb2 import Mount
 READ_ONLY = "add `:ro` and a tmpfs at the folder that it writes to"
 
 
+def may_offer_cache(spec: ServiceSpec) -> bool:
+    """Whether `lost_after` would make the implicit volumes caches, and put no other data at risk.
+
+    It also lets a task leave a bind source or a device behind, and start beside a lost writer of a share.
+    """
+    has_only_plain = all(claim.kind is Kind.PLAIN for claim in claims_of(spec).written)
+    return has_only_plain and not any(map(is_copied, spec.task.container.mounts))
+
+
 def disposable_writes(spec: ServiceSpec) -> str:
-    """Say how the writes stop tying the service to one node and task. Beside a copied volume they are no cache."""
-    is_cache_possible = not any(map(is_copied, spec.task.container.mounts))
-    return f"add `x-flota: {{lost_after: 15s}}`, or {READ_ONLY}" if is_cache_possible else READ_ONLY
+    """Say how the writes stop tying the service to one node and task."""
+    return f"add `x-flota: {{lost_after: 15s}}`, or {READ_ONLY}" if may_offer_cache(spec) else READ_ONLY
+
+
+def lasting_writes(path: str) -> str:
+    """Say how the writes get into a named volume. Such a volume is always mounted as a folder."""
+    return (
+        f"if {path} is a folder, replace its mount with a new named volume (volumes: [NAME:{path}]), which receives "
+        "the files, and which no deploy updates; a single file must be moved into a folder with a named volume"
+    )
 
 
 def shipped_at(path: str, mounts: Iterable[Mount]) -> Mount | None:

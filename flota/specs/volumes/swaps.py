@@ -16,7 +16,8 @@ def swapped_volumes(old: Task, old_node: Node, new: Task, new_node: Node) -> Ite
     """Describe each volume that `old` writes to, if `new` has another volume at its target and no longer mounts it."""
     mounts = [mount for mount in new.spec.container.mounts if mount.type == Mount.TYPE_VOLUME]
     after = {normpath(mount.target): expand(mount.source, new, new_node) for mount in mounts}
-    for mount in claims_of(old).written.mounts:
+    # A new volume receives the files of an implicit one, so only the declared mounts count.
+    for mount in claims_of(old.spec).written.mounts:
         name = expand(mount.source, old, old_node)
         other = after.get(normpath(mount.target))
         if mount.type != Mount.TYPE_VOLUME or other is None or name in after.values():

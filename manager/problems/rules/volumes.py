@@ -36,6 +36,7 @@ from flota.specs.volumes.claims import Kind, claims_of, volume_kind
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.image_volumes import mount_at
 from flota.specs.volumes.implicit import implicit_mounts
+from flota.specs.volumes.shipped_files import READ_ONLY, lasting_writes, may_offer_cache, shipped_at
 from flota.specs.volumes.volume_moves import is_unfinished
 from flota.specs.volumes.writers import written_alone
 from flota.v1.backups_pb2 import BackupStatus
@@ -356,11 +357,20 @@ def unprotected_implicit_volumes(view: View, service: Service) -> Findings:
     for mount in implicit_mounts(service):
         if not is_copied(mount) and mount_at(mount.target, mounts) is None:
             text = f"implicit volume {mount.source} of service {name} has neither a copy nor a backup"
-            fix = (
-                f"for data, mount a named volume at {mount.target}, which receives the files; "
-                "for a cache, which may start empty on another node: "
-            ) + offer(f"flota service update --lost-after 15s {shell_words(name)}")
-            yield UNPROTECTED.problem(service, text, fix, part=mount.target)
+            yield UNPROTECTED.problem(service, text, _as_data_or_cache(service, mount.target), part=mount.target)
+
+
+def _as_data_or_cache(service: Service, path: str) -> Wording:
+    spec = service.spec
+    if shipped_at(path, spec.task.container.mounts) is not None:
+        as_data, as_disposable = lasting_writes(path), READ_ONLY
+    else:
+        as_data = f"mount a named volume at {path}, which receives the files"
+        as_disposable = f"mount an unnamed volume there (volumes: [{path}])"
+    if not may_offer_cache(spec):
+        return f"for data, {as_data}; for disposable files, {as_disposable}"
+    command = offer(f"flota service update --lost-after 15s {shell_words(spec.annotations.name)}")
+    return f"for data, {as_data}; for a cache, which may start empty on another node: " + command
 
 
 def _is_local(mount: Mount) -> bool:

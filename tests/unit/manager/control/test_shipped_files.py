@@ -16,7 +16,11 @@ from flota.manager.findings.data import restored_files
 from flota.manager.operations.admission.image_volumes import FilesAtRisk
 from flota.manager.operations.services import services
 from flota.manager.orchestrator.model.tasks import leave_image_volumes_out, make_command
+from flota.manager.problems.rules.volumes import unprotected_implicit_volumes
+from flota.specs.services.task_templates import example_task
+from flota.specs.syntax.mounts import parse_mount
 from flota.specs.volumes.shipped_files import disposable_writes, keeps_shipped_files
+from flota.specs.volumes.swaps import swapped_volumes
 from flota.v1.objects_pb2 import Node, Service, Task
 from tests.unit.manager.control.users import copy, spec
 
@@ -67,11 +71,37 @@ async def test_a_change_that_would_start_without_the_writes_is_refused(swarm, is
         await swarm.do("", services.update_service, "web", spec("web", wanted))
 
 
-@pytest.mark.parametrize(("copies", "is_offered"), [(0, True), (2, False)])
-def test_a_cache_is_offered_only_without_a_copied_volume(copies, is_offered):
-    service = spec("web", text())
-    service.task.container.mounts.add(type="TYPE_VOLUME", source="data", target="/data", volume_copies=copies)
-    assert ("lost_after" in disposable_writes(service)) == is_offered
+@pytest.mark.parametrize(
+    ("other", "is_offered"),
+    [
+        ("source=data", True),
+        ("type=bind,source=/srv/conf,ro", True),
+        ("source=data,copies=2", False),
+        ("type=bind,source=/srv/db", False),
+        ("source=data,volume-opt=o=bind,volume-opt=device=/srv/db", False),
+        ("source=data,volume-opt=type=nfs,volume-opt=device=:/db,volume-opt=o=addr=nfs.test", False),
+    ],
+)
+def test_a_cache_is_offered_only_if_it_risks_no_other_data(other, is_offered):
+    service = Service(id="s", spec=spec("web", text(rest="replicated { replicas: 1 }")))
+    service.spec.task.container.mounts.append(parse_mount(f"{other},target=/db"))
+    service.implicit_volumes.update({"/app": "web.app-0123456789ab", "/cache": "web.cache-0123456789ab"})
+    assert ("lost_after" in disposable_writes(service.spec)) == is_offered
+    problems = list(unprotected_implicit_volumes.check(Mock(), service))
+    assert len(problems) == 2 * ("copies" not in other)
+    for problem in problems:
+        assert ("--lost-after" in problem.fix) == is_offered
+        assert ("a single file" in problem.fix) == ("/app" in problem.fix)
+
+
+@pytest.mark.parametrize(
+    ("before", "is_named"), [(SHIPPED, False), ("type: TYPE_VOLUME source: 'a' target: '/app'", True)]
+)
+def test_a_volume_that_receives_the_written_files_swaps_nothing(before, is_named):
+    service = Service(spec=spec("web", text(before)), implicit_volumes={} if is_named else {"/app": "web.app-0"})
+    after = spec("web", text("type: TYPE_VOLUME source: 'new' target: '/app'"))
+    old, new = example_task(service, 1), example_task(service, 1, spec=after)
+    assert any(swapped_volumes(old, Node(), new, Node())) == is_named
 
 
 @pytest.mark.parametrize("written", [[], ["/app"]])
