@@ -51,7 +51,15 @@ def in_words(claim: Claim) -> str:
     return f"the device of volume {claim.source}" if claim.is_volume else f"bind source {claim.source}"
 
 
-def ways_out() -> Diagnostic:
+def lacking_lease(spec: ServiceSpec, volume: str) -> str:
+    """Return the first step of a remedy, or "". A failover also waits for a writer of the volume without a lease."""
+    if any(is_leased(claim.mount) for claim in claims_of(spec) if claim.source == volume):
+        return ""
+    return f"give its mount of volume {volume} the same copies and on-loss=copy as the other service's; then "
+
+
+def ways_out(spec: ServiceSpec, volume: str) -> Diagnostic:
     """What a user can change so that the failover takes place."""
-    text = "keep those files in a volume with the same copies; or, if the service can do without them, "
+    text = lacking_lease(spec, volume)
+    text += "keep those files in a volume with the same copies; or, if the service can do without them, "
     return text + "set x-flota.lost_after: 15s" + setting(" (--lost-after 15s)") + f", and {CREATE_PATH}"

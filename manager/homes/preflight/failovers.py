@@ -48,7 +48,7 @@ async def refusal(
         if claim.is_volume or (check is not None and await _is_local(claim.source, nodes, check)):
             return (
                 f"it could never fail over to the copy of volume {volume}, because {failover.in_words(claim)} stays on "
-                "its node: " + failover.ways_out()
+                "its node: " + failover.ways_out(after, volume)
             )
     return ""
 

@@ -69,7 +69,8 @@ ANONYMOUS = Code(
     meaning="One of several tasks of a service has written to its [own copy of shipped "
     "files](storage.md#tasks-side-by-side). Other tasks do not see those writes. When it ends, its node keeps them in "
     "a saved volume.",
-    remedy="Mount a named volume at that folder, or a tmpfs if the files are disposable.",
+    remedy="Mount a named volume at the subfolder that the task writes to, or a tmpfs if the files are disposable. "
+    "Unless the image has that subfolder, a new volume is empty and belongs to root.",
 )
 SPLIT = Code(
     "volume-split",
@@ -182,7 +183,8 @@ def blocked_failovers(view: View, service: Service) -> Findings:
     if left:
         text = f"service {name} cannot fail over to the copy of volume {volume}: {left[0]} stays on its node"
         command = offer(f"flota service update --lost-after 15s {shell_words(name)}")
-        fix = "keep those files in a volume with the same copies; or, if the service can do without them"
+        fix = failover.lacking_lease(service.spec, volume)
+        fix += "keep those files in a volume with the same copies; or, if the service can do without them"
         fix += f", {failover.CREATE_PATH}, and run" if claims else ""
         yield FAILOVER_BLOCKED.problem(service, text, f"{fix}: " + command)
 
@@ -275,7 +277,9 @@ def written_copies(view: View, service: Service) -> Findings:
     running = _running(view, service)
     for path in sorted({path for one in running for path in one.written_paths if path not in one.kept_volumes}):
         text = f"service {name} has written to its copy of {path}: its next task starts without those files"
-        yield ANONYMOUS.problem(service, text, _how_to_mount(service, path), part=path)
+        # An empty volume at the path itself would take the place of the shipped files.
+        fix = f"if it writes to {path}/FOLDER, {_how_to_mount(service, f'{path}/FOLDER')}"
+        yield ANONYMOUS.problem(service, text, fix, part=path)
 
 
 def _running(view: View, service: Service) -> list[ContainerStatus]:

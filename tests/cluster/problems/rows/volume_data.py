@@ -115,8 +115,8 @@ def mount_above_the_images_volume(scene):
 def write_to_shipped_files(scene):
     mount = "type=image,source=busybox,target=/app,image-writable=true"
     flags = (*ON_M1, "--update-order", "start-first", "--mount", mount)
-    scene.service("forgetful", *flags, script="echo 1 >/app/rows; exec sleep 1d")
-    scene.run_fix((yield), VOLUME="remembered")
+    scene.service("forgetful", *flags, script="mkdir -p /app/up; echo 1 >/app/up/rows; exec sleep 1d")
+    scene.run_fix((yield), VOLUME="remembered", FOLDER="up")
 
 
 @row("volume-split", "services", "gallery", "on w1 do not see the data of volume gallery on m1")

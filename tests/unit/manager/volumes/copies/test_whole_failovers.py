@@ -147,6 +147,7 @@ async def test_status_names_a_deployed_service_that_cannot_fail_over(expected, g
     async with running(BindTracker(store, CLOCK, check)):
         problems = await found(store, NOW, "failover-blocked")
     assert says("".join(problem.text for problem in problems), expected)
+    assert not any("give its mount" in problem.fix for problem in problems)
 
 
 @cases(writer=(1, WRITER), reader=(0, READER))
@@ -157,7 +158,9 @@ async def test_status_names_a_writer_once_another_service_makes_the_volume_fail_
         assert not await found(store, NOW, "failover-blocked")
         await put(store, PLAIN)
         await asyncio.sleep(1)
-        assert len(await found(store, NOW, "failover-blocked")) == expected
+        # Without a lease of its own, the writer would still keep the volume from failing over.
+        problems = await found(store, NOW, "failover-blocked")
+        assert ["give its mount of volume data" in problem.fix for problem in problems] == [True] * expected
 
 
 @cases(failed_over=(True, home("b"), node("b", "data")), same_node=(False, home(), node("b")))
