@@ -20,6 +20,7 @@ from flota.specs.findings import DATA_FOLDER_NOT_COPIED, Finding, Severity
 from flota.specs.rules.templates import escaped
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
+from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.missing_source import is_named_like_file
 from flota.specs.volumes.shipped_files import keeps_shipped_files, shipped_at
 from flota.specs.volumes.volume_labels import DATA_FOLDER, REPLACES_FILES, SUBFOLDERS
@@ -148,7 +149,8 @@ def translate_with_files(
     for bind in copies:
         spec = specs.get(scoped(name, bind.service))
         if spec is not None and not _keeps_writes(bind, spec, storage or DeployedStorage()):
-            warnings.append(_own_copy(bind, _ignored_data(bind, data, origin), spec, storage or DeployedStorage()))
+            ignored = _ignored_data(bind, {*data, *_covered(bind, spec)}, origin)
+            warnings.append(_own_copy(bind, ignored, spec, storage or DeployedStorage()))
         elif any(one.service != bind.service and _overlap(one.path, bind.path) for one in copies):
             warnings.append(_unshared_copy(bind))
     warnings += _unseen_writes(binds, data)
@@ -266,10 +268,17 @@ def _ignores_volume(folder: _Bind, volume: str) -> Finding:
     return Finding(text, remedy=remedy, file=place.file, line=place.line)
 
 
-def _ignored_data(bind: _Bind, data: dict[Path, _Bind], origin: Origin) -> str:
+def _covered(bind: _Bind, spec: ServiceSpec) -> list[Path]:
+    """Return the paths within the mount in whose place the service has a named volume."""
+    top = Path(normpath(bind.entry["target"]))
+    targets = (Path(normpath(mount.target)) for mount in claims_of(spec).volumes.mounts)
+    return [bind.path / target.relative_to(top) for target in targets if target.is_relative_to(top)]
+
+
+def _ignored_data(bind: _Bind, excluded: Collection[Path], origin: Origin) -> str:
     """Return a file in the mount that git ignores and that may be data, or ""."""
     with _blaming(bind.location, bind.shown):
-        file = next(ignored_data(bind.path, origin, data), None)
+        file = next(ignored_data(bind.path, origin, excluded), None)
     return str(bind.shown / file.relative_to(bind.path)) if file else ""
 
 
@@ -297,7 +306,8 @@ def _own_copy(bind: _Bind, ignored: str, spec: ServiceSpec, storage: DeployedSto
     if ignored and is_new and not has_one_replica(spec) and not is_job(Service(spec=spec)):
         raise bind.location.error(
             f"git ignores {ignored}, so it may be data, but each replica would write to its own copy of {bind.shown}: "
-            "mount a named volume where the data is, add :ro, or run one replica"
+            "mount a named volume where the data is, and first fill it (flota volume import); "
+            "or add :ro; or run one replica"
         )
     severity = _copy_severity(bind)
     effect = "do not reach the next task (add :ro, or keep data in a named volume)"

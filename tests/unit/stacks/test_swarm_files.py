@@ -34,7 +34,7 @@ def applied(translated):
 
 
 def shipped(folder, mount, deploy="", storage=None):
-    loaded = project(web(f"volumes: [{mount}], deploy: {{{deploy}}}"), folder=str(folder))
+    loaded = project(web(f"volumes: [{mount}], deploy: {{{deploy}}}") + "\nvolumes: {uploads: }", folder=str(folder))
     return translate_with_files(loaded, "s", str(folder), LocalFolder(str(folder)), storage)
 
 
@@ -148,6 +148,15 @@ def test_ignored_data_in_a_writable_mount_matters_only_for_tasks_side_by_side(tm
     assert any("do not reach the next task" in one for one in translated.warnings) == (":ro" not in mount)
     with pytest.raises(ComposeError, match=f"git ignores {data}.*each replica") if data else nullcontext():
         shipped(tmp_path, mount, "replicas: 2")
+
+
+@pytest.mark.needs("git")
+@pytest.mark.parametrize(("target", "is_refused"), [("/m/uploads", False), ("/m/other", True), ("/uploads", True)])
+def test_replicas_may_have_a_named_volume_where_the_ignored_data_is(tmp_path, target, is_refused):
+    write(tmp_path, __gitignore="*.jpg", **dict.fromkeys(("app/index.js", "app/uploads/a.jpg"), "x"))
+    subprocess.run("git init -q && git add .", shell=True, cwd=tmp_path, check=True)
+    with pytest.raises(ComposeError, match="where the data is") if is_refused else nullcontext():
+        shipped(tmp_path, f"./app:/m, uploads:{target}", "replicas: 2")
 
 
 @pytest.mark.parametrize(
