@@ -67,8 +67,10 @@ def _of_project(task: Task, sources: set[str], tables: ReadTables) -> Finding | 
     stack = tables.stacks.by_name(task.service_annotations.labels.get(STACK, ""))
     if stack is None or not (folder := stack.origin.folder) or not all(is_within(one, folder) for one in sources):
         return None
-    return Finding(
-        f"it waits for the node that has {', '.join(sorted(sources))}",
-        remedy="to let it run on any node, deploy its stack once with --ship-files",
-        service=task.service_annotations.name,
-    )
+    remedy = "to let it run on any node, deploy its stack once with --ship-files"
+    written = (claims_of(one).binds.written for one in tables.services.by("stack", stack.name))
+    # That option replaces all relative mounts of the stack, and is refused for a folder with data.
+    if any(is_within(claim.source, folder) for claims in written for claim in claims):
+        remedy = "to let it run on another node, copy those files to the same path there"
+    text = f"it waits for the node that has {', '.join(sorted(sources))}"
+    return Finding(text, remedy=remedy, service=task.service_annotations.name)

@@ -119,12 +119,14 @@ async def preview_drain(world, node_id):
     return "\n".join(await of_drain(world.store, node, plan, world.check_task))
 
 
-@pytest.mark.parametrize(("folder", "is_named"), [("/etc", True), ("/srv/shop", False)])
+@pytest.mark.parametrize(
+    ("folder", "data", "is_named"), [("/etc", "/srv/db", True), ("/etc", "/etc/db", False), ("/srv/shop", "a", False)]
+)
 @on_virtual_time
-async def test_a_drain_that_waits_for_files_of_the_project_names_shipping(folder, is_named):
+async def test_a_drain_that_waits_for_files_of_the_project_names_shipping(folder, data, is_named):
     async with swarm() as world:
         world.with_path = {first := min(world.agents)}
-        spec = world.servers.stack_of(file(web=f"volumes: [{CERTIFICATES}]"))
+        spec = world.servers.stack_of(file(web=f"volumes: [{CERTIFICATES}]", db=f"volumes: ['{data}:/data']"))
         spec.origin.folder = folder
         await world.submit("ApplyStack", DeployInput(spec=spec))
         await asyncio.sleep(150)
