@@ -7,6 +7,8 @@ DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
 FLOTA_SOCKET = "/run/flota/docker.sock"
 _DOCKER_STATE, _FLOTA_STATE = "/var/lib/docker", "/var/lib/flota"
 SOCKET_CONTROL = "gives control of its node, and on a manager of the whole swarm, even if it is read-only"
+# Follows a printed `mkdir`. Only the node knows the container's user.
+GIVE_FOLDER = "if the service writes to it and does not run as root, make its user the owner"
 _FILE_NAME = re.compile(
     r"(Caddy|Core)file|[^.].*\.(db|log)"
     r"|.*\.(cfg|cnf|conf|crt|env|htpasswd|ini|json|key|pem|php|properties|py|sh|sql|sqlite3?|toml|txt|xml|ya?ml)"

@@ -8,7 +8,7 @@ from flota.manager.homes.preflight.source_survey import Survey, created_by_tasks
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.services.replicas import max_replicas
 from flota.specs.volumes.claims import claims_in
-from flota.specs.volumes.missing_source import is_docker_state, is_named_like_file, remedy
+from flota.specs.volumes.missing_source import GIVE_FOLDER, is_docker_state, is_named_like_file, remedy
 from flota.specs.volumes.writers import is_global
 from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import ServiceSpec
@@ -56,7 +56,7 @@ def _explained(refused: Sequence[tuple[ServiceSpec, str, list[Node]]]) -> str:
         where = listed(common) if len(common) == 1 else "a node of the service"
         if len(common) != 1 and any(is_global(spec) for spec, _, _ in refused):
             where = "each node"
-        advice.append(f"for a new folder, run on {where}: mkdir -p {shell_words(*folders)}")
+        advice += [f"for a new folder, run on {where}: mkdir -p {shell_words(*folders)}", GIVE_FOLDER]
     return f"no node that may run {', '.join(names)} has {', '.join(paths)}: {'; '.join(advice)}"
 
 

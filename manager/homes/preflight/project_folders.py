@@ -20,7 +20,7 @@ from flota.specs.messages.command_lines import shell_words
 from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.host_paths import required_sources
-from flota.specs.volumes.missing_source import is_named_like_file
+from flota.specs.volumes.missing_source import GIVE_FOLDER, is_named_like_file
 from flota.specs.volumes.writers import is_global
 from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import ServiceSpec
@@ -172,7 +172,7 @@ class _Judgement:
             raise _Refused(
                 f"{home.service} has had {home.path} on {home.hostname}, and no node that may run "
                 f"{specs[0].annotations.name} has {source} now: mount its disk, or copy the data; "
-                f"to start without it, run on a node of the service: mkdir -p {shell_words(source)}"
+                f"to start without it, run on a node of the service: mkdir -p {shell_words(source)}; {GIVE_FOLDER}"
             )
 
     async def _node_for(self, source: str, specs: Sequence[ServiceSpec]) -> Node | None:
@@ -216,7 +216,7 @@ class _Judgement:
 
     def _may_create(self, path: ProjectPaths.Path, specs: Sequence[ServiceSpec], node: Node) -> bool:
         """Return False if another service may create the path instead. Raises _Refused."""
-        source, mkdir = path.source, f"run on {node_name(node)}: mkdir -p {shell_words(path.source)}"
+        source, mkdir = path.source, f"run on {node_name(node)}: mkdir -p {shell_words(path.source)}; {GIVE_FOLDER}"
         is_file = is_named_like_file(source) or source.endswith(".sock")
         if is_file or path.must_exist:
             if all(any(written_parents(source, spec, self.specs)) for spec in specs):

@@ -102,7 +102,7 @@ async def test_a_commit_is_refused_for_a_missing_source_only_of_a_service_that_i
         mail = f"volumes: [{CERTIFICATES}]"
         await world.follow(file(web="", mail=mail))
         assert (world.state[0], list(world.store.services)) == ("failed", [])
-        assert "mkdir -p /etc/letsencrypt" in str(world.status)
+        assert "mkdir -p /etc/letsencrypt; if the service writes to it" in str(world.status)
         world.with_path = set(world.agents)
         await world.do(git_sync.sync, "shop")
         await asyncio.sleep(200)
