@@ -245,20 +245,30 @@ class Client:
         ask = f"import urllib.request; urllib.request.urlopen({url!r}, timeout=2)"
         return not subprocess.run([*self._enter, "python3", "-c", ask], capture_output=True).returncode
 
+    def get(self, url: str, host: str = "") -> str:
+        """Return the body of an answer. `host` is the request's Host header. Raises Wrong."""
+        header = [f"--header=Host: {host}"] if host else []
+        return run(*IN_NETWORK, "wget", "-qO-", "--no-proxy", "--timeout=5", "--tries=1", *header, url)
+
     @contextmanager
-    def asking(self, transcript: Transcript, urls: Sequence[str], host: str = "", slowness: int = 1) -> Iterator[None]:
+    def asking(
+        self, transcript: Transcript, urls: Sequence[str], host: str = "", slowness: int = 1
+    ) -> Iterator[list[str]]:
         """Send requests one after the other during the block. Raises Wrong if one fails.
 
         `host` is their Host header. `slowness` multiplies the pause between them, and their timeout.
+        After the block, the yielded list has the counts of the requests, and then the first failures.
         """
+        lines: list[str] = []
         command = [*self._enter, "python3", "-c", REQUESTS, str(slowness), host, *urls]
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         ) as process:
             try:
-                yield
+                yield lines
             finally:
                 summary = process.communicate(timeout=30 * slowness)[0]
+                lines += summary.splitlines()
                 transcript.say("  requests meanwhile: " + summary.strip().replace("\n", "\n  "))
         if " 0 failures" not in summary or summary.startswith("0 "):
             raise Wrong("requests failed")
@@ -401,6 +411,14 @@ class Typing:
     def until(self, what: str, check: Callable[[], bool], limit: float) -> None:
         """Wait, and record how long it took. Raises Wrong."""
         self.say(f"  {what} after {wait(what, check, limit):.1f} s")
+
+
+def join(typed: Typing, first: Machine, others: Sequence[Machine]) -> None:
+    """Install the repository's package on the machines, and form a swarm of managers."""
+    typed(first, f"{INSTALL} swarm init")
+    token = typed(first, "flota swarm join-token -q manager").strip()
+    for machine in others:
+        typed(machine, f"{INSTALL} swarm join --token {token} {first.address}")
 
 
 def asked(*machines: Machine) -> list[str]:

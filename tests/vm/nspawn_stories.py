@@ -14,7 +14,8 @@ A story is one test scenario:
     vagrant   the Vagrantfile's script
     swarm     five commands take three fresh Debian 12 and 13 machines from an apt repository to a running service;
               each machine reboots under requests, then all reboot at once
-    upgrade   under requests, three machines go from the previous release to this one, back, and on to a next one
+    upgrade   under requests, three machines with data go from the previous release to this one, back, and on to a next
+              one; their unchanged files are deployed in between, and the remedies of `upgrade --check` at the end
     too-old   the command and the package refuse two machines of an earlier release, which are then upgraded at once
     lookups   glibc and musl resolve names through `flota upgrade`, a restart and a stop; ssh.socket keeps its port
     lived-in  a machine with ufw, nginx and a bridge: README's lines, an offline boot, an upgrade from the clone, the
@@ -36,9 +37,8 @@ from functools import partial
 from pathlib import Path
 
 from tests.released.versions import PREVIOUS, TOO_OLD
-from tests.vm import adding, features, lived_in, lookups, provisioning_faults, rebooting, recovery, tutorial
+from tests.vm import adding, features, lived_in, lookups, provisioning_faults, rebooting, recovery, tutorial, upgrading
 from tests.vm.debian import (
-    NEXT,
     ROOT,
     Transcript,
     Wrong,
@@ -51,17 +51,9 @@ from tests.vm.debian import (
     wait,
     wheel,
 )
-from tests.vm.machines import IMAGE, INSTALL, NODES, SERVICE, Machine, Machines, Typing, asked, reboot, runs
+from tests.vm.machines import IMAGE, INSTALL, NODES, SERVICE, Machine, Machines, Typing, asked, join, reboot, runs
 
 COMMANDS = 5
-
-
-def join(typed: Typing, first: Machine, others: list[Machine], install: str) -> None:
-    """Form a swarm of the machines. `install` is the command prefix for `swarm init` and `swarm join`."""
-    typed(first, f"{install} swarm init")
-    token = typed(first, "flota swarm join-token -q manager").strip()
-    for machine in others:
-        typed(machine, f"{install} swarm join --token {token} {first.address}")
 
 
 def swarm(typed: Typing, machines: Machines) -> None:
@@ -71,7 +63,7 @@ def swarm(typed: Typing, machines: Machines) -> None:
     first, *others = all_
     typed.say("\n# Three fresh machines. (They reach no registry: each has an image of Debian's busybox.)")
     typed.lines, typed.seconds = 0, 0.0
-    join(typed, first, others, INSTALL)
+    join(typed, first, others)
     lines, seconds = typed.lines, typed.seconds
     for machine in all_:
         machine.inside("sh", "-c", IMAGE.format("flota"))
@@ -120,56 +112,6 @@ def swarm(typed: Typing, machines: Machines) -> None:
     typed(last, "DEBIAN_FRONTEND=noninteractive apt-get purge -qy flota >/dev/null; pgrep -x conmon | wc -l")
     if last.inside("sh", "-c", "pgrep conmon || true").strip():
         raise Wrong("containers outlived flota")
-
-
-def upgrade(typed: Typing, machines: Machines) -> None:
-    """Upgrade three machines from the previous release to this one and back, each time with the installed command."""
-    bookworm, trixie = debian_tree("bookworm"), debian_tree("trixie", suite="trixie")
-    binds = {released_package(): "/previous.deb"}
-    all_ = [machines.boot(name, base, binds) for name, base in (("s1", bookworm), ("s2", trixie), ("s3", bookworm))]
-    first, *others = all_
-    typed.say("\n# Three machines with the previous release, a service and a stack.")
-    join(typed, first, others, INSTALL)
-    old = typed(first, "flota --version")
-    for machine in all_:
-        machine.inside("sh", "-c", IMAGE.format("flota"))
-    typed(first, SERVICE)
-    deploy = "echo 'services: {{nap: {{image: busybox, command: sleep {}}}}}' | flota stack deploy --quiet -c - shop"
-    typed(first, deploy.format(1_000_000))
-    wait("the service answers everywhere", lambda: all(map(machines.client.reaches, asked(*all_))), 20)
-
-    typed.say("\n# This version is in the repository; requests come in all the time.")
-    machines.publish(package())
-    containers = ("sh", "-c", "pgrep -x 'busybox|sleep' | sort | xargs")
-    before = [machine.inside(*containers) for machine in all_]
-    with machines.client.asking(typed.transcript, asked(*all_)):
-        typed(first, "flota upgrade")
-    if typed(first, "flota upgrade --check").count("nothing to do") != len(all_):
-        raise Wrong("not every node was upgraded")
-    if any(machine.inside("flota", "--version") == old for machine in all_):
-        raise Wrong("a node still has the old version")
-    if [machine.inside(*containers) for machine in all_] != before:
-        raise replaced(first)
-    typed(first, deploy.format(2_000_000))
-    if sorted(typed(first, "flota stack history -q shop").split()) != ["1", "2"]:
-        raise Wrong("the stack's history does not go on")
-
-    typed.say("\n# Back, with a command whose files that deletes, and forward again; requests come in all the time.")
-    before = [machine.inside(*containers) for machine in all_]
-    with machines.client.asking(typed.transcript, asked(*all_)):
-        typed(first, "flota upgrade --package /previous.deb")
-        if any(machine.inside("flota", "--version") != old for machine in all_):
-            raise Wrong("a node has not gone back")
-        typed(first, "flota upgrade")
-    if [machine.inside(*containers) for machine in all_] != before:
-        raise replaced(first)
-
-    typed.say(f"\n# A next version, {NEXT}, is in the repository; requests come in all the time.")
-    machines.publish(package(NEXT))
-    with machines.client.asking(typed.transcript, asked(*all_)):
-        typed(first, "flota upgrade")
-    if typed(first, "flota upgrade --check").count("nothing to do") != len(all_):
-        raise Wrong(f"not every node runs {NEXT}")
 
 
 def too_old(typed: Typing, machines: Machines) -> None:
@@ -279,7 +221,7 @@ STORIES = {
     "tutorial": [(tutorial.tutorial, None)],
     "vagrant": [(adding.vagrant, None)],
     "swarm": [(swarm, package)],
-    "upgrade": [(upgrade, released_package)],
+    "upgrade": [(upgrading.upgrade, released_package)],
     "too-old": [(too_old, partial(released_package, TOO_OLD))],
     "lookups": [(lookups.lookups, None)],
     "lived-in": [(lived_in.lived_in, None)],
