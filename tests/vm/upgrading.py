@@ -4,6 +4,7 @@ It follows docs/guides/upgrade.md. In no phase may a request fail, a task restar
 """
 
 import re
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import PurePosixPath
@@ -58,13 +59,20 @@ class Story:
     def form(self) -> None:
         self.typed.say(f"\n# Three machines with {PREVIOUS}, and a laptop with this release.")
         join(self.typed, self.first, self.nodes[1:])
-        self.everywhere(IMAGE.format("flota"))
+        self.load_image()
         self.ann(f"flota context add prod {' '.join(f'ssh://{with_user(node, self.key)}' for node in self.nodes)}")
         self.ann("flota context use prod")
         self.first.inside("useradd", "--create-home", "olga")
         invitation = self.first.inside("sh", "-c", "flota user invite olga --role operator --stack preview 2>/dev/null")
         self.olga(f"flota context add prod {invitation.strip()} && flota context use prod")
         self.root("flota user update olga --max-cpus 0.5 --max-memory 64M")
+
+    def load_image(self) -> None:
+        """Give all nodes one image. Separate imports would differ, and a deploy under a new leader takes the newer."""
+        self.first.inside("sh", "-ec", f"{IMAGE.format('flota')}; flota image save -o /root/busybox.tar busybox")
+        for node in self.nodes[1:]:
+            shutil.copy(self.first.tree / "root/busybox.tar", node.tree / "root")
+            node.inside("flota", "image", "load", "-i", "/root/busybox.tar")
 
     def furnish(self) -> None:
         self.root(SERVICE)
