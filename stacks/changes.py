@@ -12,6 +12,7 @@ from flota.specs.messages.diagnostics import Wording, mention, read_field, read_
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.rollout.slots import GOALS, Goal
 from flota.specs.versions import full_name
+from flota.stacks.late_keys import is_late_key
 from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState, storable
 from flota.stacks.plan import DeployPlan, Step
 from flota.stacks.pruning import external_by_hand
@@ -58,6 +59,7 @@ def deploy_changes(
     write_list(revision, "warnings", [finding.whole for finding in storable(stack.warnings)])
     revision.lists_warnings = True
     revision.unapplied.update(stack.unapplied)
+    revision.unapplied_keys.update({key: text for key, text in stack.unapplied.items() if is_late_key(key)})
     revision.lists_unapplied, revision.lists_keys = stack.lists_unapplied, stack.lists_keys
     if stack.source is not None and stack.source.ByteSize() <= MAX_SOURCE_BYTES:
         revision.compose.CopyFrom(stack.source)

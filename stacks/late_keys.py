@@ -96,6 +96,11 @@ def parts_of(entry: str) -> tuple[str, str]:
     return subject, key
 
 
+def is_late_key(entry: str) -> bool:
+    """Whether an unapplied entry is of a kind that releases before 0.12.0 do not record."""
+    return entry.partition(" ")[0] in (UNSUPPORTED, WITHHELD)
+
+
 def is_reported(entry: str) -> bool:
     """Whether users hear of an unapplied entry. Most variables without a value are in no image, and change nothing."""
     return not (entry.startswith(f"{WITHHELD} ") and parts_of(entry)[1] == UNSET)

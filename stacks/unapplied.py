@@ -102,7 +102,7 @@ class LastRevisions:
         return cls(past, state.services.keys() & {spec.annotations.name for spec in stack.services})
 
     def had(self, key: str) -> bool:
-        if kind_of(key) in (UNSUPPORTED, WITHHELD):
+        if late_keys.is_late_key(key):
             return key in self.keys or any(revision.had(*late_keys.parts_of(key)) for revision in self._earlier)
         # An earlier release's warning names the service, but not its runtime.
         return key in self.keys or (kind_of(key) == RUNTIME and " ".join(key.split()[:2]) in self.keys)
@@ -194,6 +194,7 @@ def protections_of(spec: NetworkSpec) -> set[str]:
 
 def _keys_of(revision: StackRevision, stored: StoredRevision) -> Iterator[str]:
     yield from revision.unapplied
+    yield from revision.unapplied_keys
     if revision.lists_unapplied:
         return
     for spec in revision.networks:

@@ -788,6 +788,26 @@ class StackRevision(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class UnappliedKeysEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     STACK_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     DEPLOYED_AT_FIELD_NUMBER: _builtins.int
@@ -804,6 +824,7 @@ class StackRevision(_message.Message):
     UNAPPLIED_FIELD_NUMBER: _builtins.int
     LISTS_UNAPPLIED_FIELD_NUMBER: _builtins.int
     LISTS_KEYS_FIELD_NUMBER: _builtins.int
+    UNAPPLIED_KEYS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     WARNINGS_DIAGNOSTICS_FIELD_NUMBER: _builtins.int
     LISTS_WARNINGS_FIELD_NUMBER: _builtins.int
@@ -856,6 +877,12 @@ class StackRevision(_message.Message):
         """As in StackSpec, with the networks and volumes that the plan has added."""
 
     @_builtins.property
+    def unapplied_keys(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The part of `unapplied` that `lists_keys` stands for. If 0.11.0 deploys unchanged specs, as after a downgrade, it
+        replaces `unapplied` in the newest revision, but keeps this field and that flag.
+        """
+
+    @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in StackSpec."""
 
@@ -886,6 +913,7 @@ class StackRevision(_message.Message):
         unapplied: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         lists_unapplied: _builtins.bool = ...,
         lists_keys: _builtins.bool = ...,
+        unapplied_keys: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         warnings_diagnostics: _abc.Iterable[_diagnostics_pb2.Diagnostic] | None = ...,
         lists_warnings: _builtins.bool = ...,
@@ -893,7 +921,7 @@ class StackRevision(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "lists_keys", b"lists_keys", "lists_unapplied", b"lists_unapplied", "lists_warnings", b"lists_warnings", "networks", b"networks", "objects", b"objects", "pinned_versions", b"pinned_versions", "revision", b"revision", "services", b"services", "sharing", b"sharing", "single_replicas", b"single_replicas", "source", b"source", "stack", b"stack", "summary", b"summary", "unapplied", b"unapplied", "versions", b"versions", "warnings", b"warnings", "warnings_diagnostics", b"warnings_diagnostics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "lists_keys", b"lists_keys", "lists_unapplied", b"lists_unapplied", "lists_warnings", b"lists_warnings", "networks", b"networks", "objects", b"objects", "pinned_versions", b"pinned_versions", "revision", b"revision", "services", b"services", "sharing", b"sharing", "single_replicas", b"single_replicas", "source", b"source", "stack", b"stack", "summary", b"summary", "unapplied", b"unapplied", "unapplied_keys", b"unapplied_keys", "versions", b"versions", "warnings", b"warnings", "warnings_diagnostics", b"warnings_diagnostics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

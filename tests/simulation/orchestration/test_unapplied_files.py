@@ -229,6 +229,52 @@ async def test_a_limit_that_was_ignored_waits_until_it_is_added_again():
             assert len(await problems(world, "file-not-applied")) == reported
 
 
+async def deploy_with_command_of_0_11(world, *keys):
+    """Deploy a file with these keys, which that command ignores. As with shipped files, it sends no source."""
+    spec = world.servers.stack_of(file())
+    spec.lists_keys = False
+    spec.warnings.extend(f"compose.yml:1: {key} (db) is ignored: the node decides" for key in keys)
+    await world.submit("ApplyStack", DeployInput(spec=spec))
+    await asyncio.sleep(100)
+
+
+async def deploy_with_leader_of_0_11(world):
+    """That leader stores its own list in the newest revision, and keeps the fields that it does not know."""
+
+    def replace_list(tx):
+        stored = copy.deepcopy(revisions(tx, "shop")[0])
+        revision = unpack(stored.content)
+        revision.unapplied.clear()
+        stored.content = pack(revision)
+        tx.update(stored)
+
+    await world.store.update(replace_list)
+
+
+@pytest.mark.parametrize("deploy_unchanged", [deploy_with_leader_of_0_11, deploy_with_command_of_0_11])
+@on_virtual_time
+async def test_ignored_keys_stay_ignored_after_0_11_has_deployed_the_unchanged_file(deploy_unchanged):
+    keys = "cpu_quota: 50000, mac_address: '02:42:ac:11:65:43'"
+
+    async def limit_after(text):
+        await deploy(world, text)
+        return state_of(world.store, "shop").services["shop_db"].spec.task.resources.limits.nano_cpus
+
+    async with swarm() as world:
+        await deploy_with_command_of_0_11(world, "cpu_quota", "mac_address")
+        for version in (2, 1):
+            await limit_after(file(keys, version=version))
+        await deploy_unchanged(world)
+        assert len(revisions(world.store, "shop")) == 3
+        assert await limit_after(file(keys)) == 0
+
+        await deploy_unchanged(world)
+        await limit_after(file())
+        with pytest.raises(FlotaError, match="mac_address"):
+            await limit_after(file(keys))
+        assert await limit_after(file("cpu_quota: 50000")) == 5e8
+
+
 @on_virtual_time
 async def test_a_key_that_an_older_worker_would_ignore_is_refused():
     def downgrade(tx):
