@@ -1,7 +1,7 @@
 """The processor time of everyday operations, beside Docker's: `python -m bench.operations`, as root.
 
 Each operation of catalog.py runs through each of flota's interfaces that has it, at a usual size and at a large one.
-Each side and size has a new swarm of one node with default settings. The peer is Docker's client on Docker Swarm.
+Each side and size has new swarms of one node with default settings. The peer is Docker's client on Docker Swarm.
 
 A figure is the processor time of the command and of the node's cgroup, until the node is quiet again. It is the median
 of three runs, or of fewer once they have used a second. Needs curl and restic. Cleans up after itself.
@@ -13,11 +13,13 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Iterable
+from itertools import product
 from pathlib import Path
 
 from bench.notes import note
 from bench.operations import fixtures, table
-from bench.operations.catalog import DASHBOARD, OPERATIONS, PEER, Operation
+from bench.operations.catalog import DASHBOARD, GROUPS, OPERATIONS, PEER, Operation
 from bench.operations.scene import Scene, Seconds, on_docker, on_flota
 from bench.operations.table import BEFORE, FLOTA, SCALES, Figures
 from bench.processor import compile_bytecode
@@ -43,15 +45,19 @@ def measure(scene: Scene, operation: Operation, interface: str) -> Seconds:
     return sorted(runs, key=sum)[(len(runs) - 1) // 2]
 
 
-def measure_side(side: str, scale: int, options: argparse.Namespace, figures: Figures) -> bool:
+def measure_side(
+    scale: int, group: Iterable[Operation], side: str, options: argparse.Namespace, figures: Figures
+) -> bool:
     """Add the figures of one lab, and return whether every operation succeeded."""
     rows = [
         (operation, interface)
-        for operation in OPERATIONS
+        for operation in group
         if not options.only or any(text in operation.name.replace("`", "") for text in options.only)
         for interface in operation.scripts
         if (interface == PEER) == (side == PEER)
     ]
+    if not rows:
+        return True
     succeeded = True
     with on_docker(scale) if side == PEER else on_flota(options.before if side == BEFORE else _ROOT, scale) as scene:
         for operation, interface in rows:
@@ -110,7 +116,7 @@ def main() -> int:
         compile_bytecode()
         sides = options.side or [*([BEFORE] if options.before else []), FLOTA, PEER]
         # The sides alternate, because a machine's speed can vary over time.
-        results = [measure_side(side, scale, options, figures) for scale in options.scale or SCALES for side in sides]
+        results = [measure_side(*turn, options, figures) for turn in product(options.scale or SCALES, GROUPS, sides)]
     print(table.render(figures))
     return int(not all(results))
 

@@ -109,7 +109,7 @@ def _remove(kind: str, name: str) -> str:
     return f"if docker {kind} inspect {name}; then docker {kind} rm {name}; fi"
 
 
-OPERATIONS = (
+_WITHOUT_BACKUPS = (
     Operation("`--help`", _SERVICES, {COMMAND: "flota --help", PEER: "docker --help"}, "Usage"),
     Operation("completion of a name", _SERVICES, _COMPLETION),
     Operation("`info`", _SERVICES, _commands("info"), "Swarm"),
@@ -220,13 +220,6 @@ OPERATIONS = (
         repeats=True,
     ),
     Operation(
-        "a backup of unchanged files, beside restic",
-        Size(f.VOLUME_FILES, "files", (f.volume,)),
-        {COMMAND: "flota volume backup create --to disk files", PEER: "restic backup $files"},
-        repeats=True,
-        without_daemons=PEER,
-    ),
-    Operation(
         "waiting for a job, the command alone",
         Size(_JOB_TASKS, "tasks", ()),
         {COMMAND: f"flota {_JOB} busybox true"},
@@ -247,25 +240,6 @@ OPERATIONS = (
             + f"; {_form('/notifications/chat/remove')}"
         },
         "Notifier chat is removed",
-    ),
-    Operation(
-        "the form for a backup target",
-        _OBJECTS,
-        {
-            DASHBOARD: _form(
-                "/backup-targets",
-                *("name=new", "url=$(cat target)", "secret_password=bench", "secret_repeated=bench", "has_copy=on"),
-            )
-        },
-        "the leader can use it",
-        before="flota backup target rm new || true; mktemp -d -p $PWD >target",
-    ),
-    Operation(
-        "the form for a backup plan",
-        Size(f.SERVICES, "services", (f.stack, f.backup_target)),
-        {DASHBOARD: _form("/resources/volumes/kept/plans", "service=holder", "to=disk", "schedule=@yearly")},
-        "has a plan",
-        before=f"{_remove('service', 'holder')}; flota service create {f.QUICK} --name holder {f.WITH_VOLUME}",
     ),
     Operation(
         "the form that follows a repository, up to its plan",
@@ -328,3 +302,34 @@ OPERATIONS = (
         before=f"{_HAS_LARGE}; {_CHANGE_ALL}; flota {_DEPLOY_LARGE}",
     ),
 )
+_WITH_BACKUPS = (
+    Operation(
+        "a backup of unchanged files, beside restic",
+        Size(f.VOLUME_FILES, "files", (f.volume,)),
+        {COMMAND: "flota volume backup create --to disk files", PEER: "restic backup $files"},
+        repeats=True,
+        without_daemons=PEER,
+    ),
+    Operation(
+        "the form for a backup plan",
+        Size(f.SERVICES, "services", (f.stack, f.backup_target)),
+        {DASHBOARD: _form("/resources/volumes/kept/plans", "service=holder", "to=disk", "schedule=@yearly")},
+        "has a plan",
+        before=f"{_remove('service', 'holder')}; flota service create {f.QUICK} --name holder {f.WITH_VOLUME}",
+    ),
+    Operation(
+        "the form for a backup target",
+        _OBJECTS,
+        {
+            DASHBOARD: _form(
+                "/backup-targets",
+                *("name=new", "url=$(cat target)", "secret_password=bench", "secret_repeated=bench", "has_copy=on"),
+            )
+        },
+        "the leader can use it",
+        before="flota backup target rm new || true; mktemp -d -p $PWD >target",
+    ),
+)
+# Each group has its own swarm. A backup target gets backups of the swarm, whose time would count for other operations.
+GROUPS = _WITHOUT_BACKUPS, _WITH_BACKUPS
+OPERATIONS = (*_WITHOUT_BACKUPS, *_WITH_BACKUPS)
