@@ -216,7 +216,8 @@ class Maker:
         taken = {one.target for one in result} | plan.merged
         for number, path in enumerate(dict.fromkeys((*container.image.volumes, *plan.kept)), len(result)):
             if path not in taken:
-                result.append(await self._image_volume(container, path, paths, number))
+                seed = await self._seed_beneath(container, path, paths, account)
+                result.append(await self._image_volume(container, path, paths, number, seed))
         return [*result, *(_cover_of_list(path, account) for path in sorted(plan.listed))]
 
     async def _carry_over(self, container: Container, paths: ContainerPaths) -> None:
@@ -225,6 +226,15 @@ class Maker:
         for directories in (task.inherited_volumes.directories, container.image_volumes.kept):
             for path, directory in list(directories.items()):
                 directories[path] = await carry_over(self.volumes, self._places(paths), task, path, directory)
+
+    async def _seed_beneath(
+        self, container: Container, path: str, paths: ContainerPaths, account: Account
+    ) -> shipped_files.Seed | None:
+        kept = container.image_volumes.kept.get(path, "")
+        if path in container.image.volumes or not kept.startswith(NAMED) or container.again or container.volumes_from:
+            return None
+        data = self._places(paths).data(kept)
+        return await self.mounter.call(shipped_files.seed_beneath, container, paths, path, data, account)
 
     async def _image_volume(
         self,

@@ -11,7 +11,7 @@ from flota.specs.messages.diagnostics import Wording, flag, mention, offer
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.services.task_templates import expand
-from flota.specs.volumes.claims import keeps_writes
+from flota.specs.volumes.claims import claims_in, keeps_writes
 from flota.specs.volumes.image_volumes import (
     WEB_ROOT,
     is_disposable,
@@ -109,9 +109,14 @@ def _refusal(spec: ServiceSpec, path: str, change: Wording, holder: Task | None 
 
 
 def _gains_storage(old: ServiceSpec, new: ServiceSpec, path: str) -> bool:
-    """Whether the change adds a writable mount that outlasts the task, at the path or above it."""
+    """Whether the change adds a mount that outlasts the task, at the path or above it.
+
+    Docker hides a part of a read-only mount behind a VOLUME too. Former shipped files must not hide one.
+    """
     before, after = (nearest_mount(path, spec.task.container.mounts) for spec in (old, new))
-    return after is not None and keeps_writes(after) and (before is None or target_of(before) != target_of(after))
+    if after is None or (before is not None and target_of(before) == target_of(after)):
+        return False
+    return keeps_writes(after) or bool(claims_in([after]) and shipped_at(path, old.task.container.mounts))
 
 
 def _harmful_change(tx: Transaction, old: ServiceSpec, new: ServiceSpec, holder: Task, path: str) -> str:

@@ -138,6 +138,9 @@ def _inherit(container: Container, places: Places) -> dict[str, str]:
     left, given = container.task.inherited_volumes, container.task.spec.container.mounts
     kept = {}
     for path, directory in left.directories.items():
+        if any(file.path == path for file in container.files):
+            # A config or a secret has taken the place of a shipped file, as `:ro` would.
+            continue
         data, mount, is_own = places.data(directory), mount_at(path, given), _is_own(directory, container.task)
         if mount is not None and directory == NAMED + mount.source:
             kept[path] = directory

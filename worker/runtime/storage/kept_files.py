@@ -182,11 +182,12 @@ class KeptFiles:
         paths, given = self._directories.paths(task.id), task.spec.container.mounts
         listing, users = await in_thread(read_listing, data), None if task.spec.container.userns else self._users()
         number = next((number for number, one in enumerate(given) if is_shipped(one) and target_of(one) == path), None)
-        if number is not None and (seed := await in_thread(shipped_files.read_seed, paths.bundle / f"images/{number}")):
+        place = shipped_files.place_beneath(paths, path) if number is None else paths.bundle / f"images/{number}"
+        if seed := await in_thread(shipped_files.read_seed, place):
             content, image_id = Path(seed.content), seed.version
             await in_thread(_give, data, seed, users)
         else:
-            # A written file that is no longer shipped stays as it is. So do the files that a named volume has received.
+            # A written file that the new version lacks stays as it is. So do those that a named volume has received.
             is_received = listing.image_id.startswith(SHIPPED_FOLDER) and mount_at(path, given) is not None
             if listing.image_id.startswith(SHIPPED_FILE) or (
                 is_received and await in_thread(implicit.has_writes, data)
@@ -195,6 +196,9 @@ class KeptFiles:
             content = await in_thread(rootfs_paths.resolve, paths.rootfs, path)
             if not listing.files and not await in_thread(image_volumes.holds_files, content):
                 return
+            if not await in_thread(is_dir, content):
+                # The image lacks the path, and the container's mount point is in a mount above it.
+                await in_thread((content := place / "empty").mkdir, parents=True, exist_ok=True)
         if (listing.image_id, listing.settings) == (version := (image_id, implicit.settings_of(task))):
             return
         mounts = json.loads(await in_thread(paths.config.read_bytes))["mounts"]

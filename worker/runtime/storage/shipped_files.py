@@ -14,9 +14,12 @@ from typing import NamedTuple
 
 from flota.base.files.complete_io import raise_if_disk_error
 from flota.base.files.path_checks import is_dir, is_file
-from flota.specs.volumes.image_volumes import target_of
+from flota.specs.volumes.image_volumes import is_shipped, nearest_mount, target_of
 from flota.v1.types_pb2 import Mount
-from flota.worker.runtime.filesystem import mounts
+from flota.worker.runtime.container import Container
+from flota.worker.runtime.filesystem import mounts, rootfs_paths
+from flota.worker.runtime.filesystem.rootfs import ContainerPaths
+from flota.worker.runtime.security.users import Account
 from flota.worker.volumes.refresh import SHIPPED_FILE, SHIPPED_FOLDER, read_listing
 
 _RECORD = "seed.json"
@@ -42,6 +45,31 @@ def seed_of(place: Path, whole: Path, mount: Mount, layers: Sequence[str], uid: 
         os.chown(content, (status := file.stat()).st_uid, status.st_gid)
     digest = hashlib.sha256(json.dumps([mount.image_subpath, *layers]).encode()).hexdigest()[:32]
     return Seed(str(content), kind + digest, uid, gid)
+
+
+def seed_beneath(container: Container, paths: ContainerPaths, path: str, data: Path, account: Account) -> Seed | None:
+    """Mount the files that the volume `data` hides, as its path is neither shipped nor a VOLUME any longer.
+
+    They are in an image mount above the path, or else in the image. A folder of the image needs no seed.
+    """
+    given, has_file = list(container.task.spec.container.mounts), read_listing(data).image_id.startswith(SHIPPED_FILE)
+    if (above := nearest_mount(path, given)) is None and has_file:
+        whole, inside, layers = paths.rootfs, PurePosixPath(path).relative_to("/"), [container.image_id]
+    elif above is not None and above.type == Mount.TYPE_IMAGE:
+        whole, layers = paths.bundle / f"images/{given.index(above)}/whole", list(container.mounted[above.source])
+        inside = above.image_subpath / PurePosixPath(path).relative_to(target_of(above))
+    else:
+        return None
+    if not (is_file if has_file else is_dir)(rootfs_paths.resolve(whole, f"/{inside}")):
+        return None
+    owner = (account.uid, account.gid) if above is not None and is_shipped(above) else (0, 0)
+    place = place_beneath(paths, path)
+    write_seed(place, seed := seed_of(place, whole, Mount(target=path, image_subpath=str(inside)), layers, *owner))
+    return seed
+
+
+def place_beneath(paths: ContainerPaths, path: str) -> Path:
+    return paths.bundle / "images" / hashlib.sha256(path.encode()).hexdigest()[:32]
 
 
 def file_name(mount: Mount) -> str:

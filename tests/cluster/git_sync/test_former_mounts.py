@@ -1,0 +1,50 @@
+"""A written path that is no longer shipped shows what the new version has there, and keeps the task's own files."""
+
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
+STACK = """
+services:
+  web:
+    image: web:1
+    init: true
+    command: sleep 1000
+    user: "1000"
+    deploy: {update_config: {monitor: 500ms}}
+"""
+FOLDERS = ["app/conf", "app/dropped", "site/conf"]
+FILES = ["app/file", "etc/baked", "etc/config", "shop.db"]
+
+
+def test_the_new_version_is_not_hidden_by_a_former_mount(make_lab, tmp_path: Path) -> None:
+    m1 = make_lab(1, 0).nodes["m1"]
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nRUN echo image >/etc/baked\n")
+    m1.flota("image", "build", "--network", "none", "-t", "web:1", str(tmp_path))
+
+    def deploy(version: str, folders: list[str], rest: str) -> None:
+        for name in (*FILES, *(f"{folder}/main" for folder in folders)):
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(f"{version}\n")
+        (file := tmp_path / "compose.yml").write_text(STACK + rest)
+        m1.flota("stack", "deploy", "--ship-files", "-c", str(file), "shop")
+
+    def run(script: str) -> str:
+        return " ".join(m1.flota("exec", "shop_web", "sh", "-ec", f"cd /; {script}").split())
+
+    deploy("1", FOLDERS, f"    volumes: {[f'./{path}:/{path}' for path in (*FOLDERS, *FILES)]}")
+    run(f"echo row | tee -a {' '.join(FILES)} {' '.join(f'{folder}/log' for folder in FOLDERS)}")
+    (tmp_path / "app/dropped/main").unlink()
+    (tmp_path / "app/dropped").rmdir()
+    rest = """\
+    volumes: ["./app:/app", "./site:/site:ro"]
+    configs: [{source: own, target: /etc/config}]
+configs: {own: {file: etc/config}}
+"""
+    for version in "23":
+        deploy(version, ["app/conf", "site/conf"], rest)
+        assert run("cat app/conf/main site/conf/main app/file etc/config etc/baked") == f"{version} " * 4 + "image"
+        assert run("cat shop.db app/conf/log site/conf/log app/dropped/*") == "1 row row row row"
+    kept = [path.read_text() for path in m1.disk.glob("flota/**/volumes/shop_web.*/_data/*") if path.is_file()]
+    assert kept.count("1\nrow\n") == len(FILES)
