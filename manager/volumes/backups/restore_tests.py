@@ -82,7 +82,7 @@ class RestoreTests:
         if service is None:
             raise FailedPrecondition(f"no service mounts volume {series.volume}, so there is no image to test it with")
         series = replace(series, service=service)
-        task, target = _task_with(series.volume, service, series.node_id, self._store), series.plan.to
+        task, target = _task_with([series.volume], service, series.node_id, self._store), series.plan.to
         status = self._store.backup_statuses.get(series.id) or BackupStatus()
         found: dict[str, BackupSnapshot] = {}
         commands: list[str] = []
@@ -137,7 +137,7 @@ class RestoreTests:
         nodes = list(filter(None, (self._store.nodes.get(one.node_id) for one in copies)))
         if not nodes:
             raise FailedPrecondition(f"volume {names[0]} has no whole copy{' on that node' if node_id else ''}")
-        task = _task_with(names[0], group.service, group.node_id, self._store)
+        task = _task_with(names, group.service, group.node_id, self._store)
         request = await self._request(group.service, task, names, command)
         request.copies.extend(names)
         try:
@@ -231,9 +231,12 @@ def copied_group(volume: str, tables: ReadTables) -> plan.Group:
     raise FailedPrecondition(f"volume {volume} has no copies; copies=2 on its mount makes one")
 
 
-def _task_with(volume: str, service: Service, node_id: str, tables: ReadTables) -> Task:
-    """A new task for the slot that mounts the volume, with the names of its volumes expanded."""
-    spec = service.spec
+def _task_with(volumes: Sequence[str], service: Service, node_id: str, tables: ReadTables) -> Task:
+    """A new task for the slot that mounts the first volume, with the names of its volumes expanded.
+
+    An implicit volume that is not among `volumes` would be empty, so its path has the shipped files or the image's.
+    """
+    spec, volume = service.spec, volumes[0]
     is_global = spec.HasField("global") or spec.HasField("global_job")
     slots: Sequence[int] = [0]
     if not is_global:
@@ -244,7 +247,7 @@ def _task_with(volume: str, service: Service, node_id: str, tables: ReadTables) 
     if task is None:
         raise FailedPrecondition(f"service {spec.annotations.name} has no slot that mounts volume {volume}")
     task.image_limits.update(service.image_limits)
-    mount_implicit(task, task.implicit_mounts)
+    mount_implicit(task, (one for one in task.implicit_mounts if one.source in volumes))
     task.ClearField("implicit_mounts")
     for mount in claims_of(task).volumes.mounts:
         mount.source = expand(mount.source, task, None)

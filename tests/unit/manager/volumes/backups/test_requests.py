@@ -372,6 +372,19 @@ async def test_a_restore_test_gets_the_services_files_and_counts_for_the_whole_s
     assert results == [("data", "first"), ("logs", "second")]
 
 
+@pytest.mark.parametrize(("call", "at_app"), [("VerifyBackup", "files:1"), ("VerifyCopy", "db.app-0123456789ab")])
+@on_virtual_time
+async def test_a_restore_test_has_the_shipped_files_unless_their_volume_is_tested_too(call, at_app):
+    tested, implicit = service("db", "data,copies=2"), "db.app-0123456789ab"
+    tested.spec.task.container.mounts.add(type="TYPE_IMAGE", source="files:1", target="/app", image_writable=True)
+    tested.spec.backups.add(to="nas")
+    tested.implicit_volumes["/app"] = implicit
+    leader = Leader(tested, *(home(name=name, copies=[copy_on("b")]) for name in ("data", implicit)))
+    await getattr(leader.calls, call)(VerifyRequest(location={"volume": "data"}), None)
+    [(_, request)] = leader.requests
+    assert [mount.source for mount in request.task.spec.container.mounts] == ["data", at_app]
+
+
 @on_virtual_time
 async def test_a_copy_is_tested_on_its_node_with_the_task_of_its_slot():
     def verify(name="v3", node_id=""):
