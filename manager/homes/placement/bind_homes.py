@@ -16,7 +16,7 @@ from flota.manager.store import ReadTables
 from flota.specs.access.ownership import STACK
 from flota.specs.constraints import placement_selects
 from flota.specs.nodes.node_names import node_name
-from flota.specs.services.replicas import has_one_replica, replicas_of
+from flota.specs.services.replicas import has_one_replica, max_replicas, replicas_of
 from flota.specs.services.task_templates import expand, has_former_slice
 from flota.specs.sort_keys import slot_order
 from flota.specs.task_states import is_release, is_replica, is_wanted, template_slot
@@ -134,6 +134,9 @@ def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHo
     """
     name = service.spec.annotations.name
     stored = stored_home(name, path, tables)
+    if not max_replicas(service.spec):
+        # The replicas that a scale to 0 has yet to stop may be several, on as many nodes.
+        return stored
     # The first release command may have prepared the directory. Ignore its node if the service has volumes: the
     # command's placement ignores volumes, and they take precedence.
     follows_release = stored is None and not claims_of(service).volumes.mounts

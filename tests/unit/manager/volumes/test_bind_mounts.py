@@ -72,6 +72,8 @@ A_DOWN = node("a", state=DOWN)
     stored_before_task=("b", ON_A, ran("b")),
     stored_while_running=("b", writer("b"), ON_A),
     scaling_down=("a", ON_A, writer("a"), writer("b", slot=2)),
+    several_scaled_to_zero=("", service("db", "/srv", replicas=0), writer("a"), writer("b", slot=2)),
+    one_scaled_to_zero=("a", service("db", "/srv", replicas=0), ON_A, writer("a")),
     release_command=("b", RELEASE),
     later_release_command=("a", ON_A, RELEASE),
     release_command_and_volume=("", WITH_VOLUME, RELEASE),
