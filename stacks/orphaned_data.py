@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from posixpath import normpath
 from typing import NamedTuple
 
+from flota.specs.access.ownership import STACK
 from flota.specs.images.image_ownership import files_repository
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.volumes.volume_labels import DATA_FOLDER
@@ -51,8 +52,9 @@ def orphaned_data(
 
 def deployed_storage(stack: str, services: Iterable[Service], nodes: Iterable[Node]) -> DeployedStorage:
     """Describe the mounts of a stack's `services`, and the volumes that may replace its folders."""
-    names = {volume.name for node in nodes for volume in node.description.volumes}
-    storage = DeployedStorage(volumes=sorted(name for name in names if name.startswith(f"{stack}_")))
+    volumes = [one for node in nodes for one in node.description.volumes if one.name.startswith(f"{stack}_")]
+    declared = {one.name for one in volumes if STACK in one.labels and DATA_FOLDER not in one.labels}
+    storage = DeployedStorage(volumes=sorted({one.name for one in volumes}), declared_volumes=sorted(declared))
     for service in services:
         deployed = storage.services[service.spec.annotations.name]
         deployed.mounts.extend(service.spec.task.container.mounts)

@@ -53,7 +53,7 @@ def describe_new(
         return None
     is_file = compose_file != "-" and path_checks.is_file(compose_file)
     paths = ProjectPaths(compose_file=os.path.abspath(compose_file) if is_file else folder)
-    volumes = set(storage.volumes)
+    volumes = set(storage.volumes).difference(storage.declared_volumes)
     with_volume = {one.source for one in stack.relative_mounts if not volumes.isdisjoint(one.volumes)}
     for source, mounts in new.items():
         path = paths.paths.add(source=source, has_volume=any(_is_within(source, top) for top in with_volume))

@@ -1363,6 +1363,7 @@ class DeployedStorage(_message.Message):
 
     VOLUMES_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
+    DECLARED_VOLUMES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes that any node has, and whose names begin with the stack's."""
@@ -1371,15 +1372,20 @@ class DeployedStorage(_message.Message):
     def services(self) -> _containers.MessageMap[_builtins.str, Global___DeployedStorage.Mounts]:
         """By the name of each service of the stack."""
 
+    @_builtins.property
+    def declared_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of `volumes` that a Compose file has declared by their names. They have replaced no folder."""
+
     def __init__(
         self,
         *,
         volumes: _abc.Iterable[_builtins.str] | None = ...,
         services: _abc.Mapping[_builtins.str, Global___DeployedStorage.Mounts] | None = ...,
+        declared_volumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["services", b"services", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declared_volumes", b"declared_volumes", "services", b"services", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

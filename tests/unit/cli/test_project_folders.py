@@ -12,6 +12,8 @@ import pytest
 from flota.client.session import Session
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, Unavailable
+from flota.specs.access.ownership import STACK
+from flota.specs.volumes.volume_labels import DATA_FOLDER
 from flota.stacks.model import Stack
 from flota.terminal.stacks.project_paths import to_replace
 from flota.v1.auth_pb2 import CALLER_USER
@@ -182,6 +184,15 @@ def test_the_volume_of_a_removed_stack_is_used(site):
 def test_an_empty_folder_does_not_hide_the_volume_of_a_removed_stack(site, file, kind):
     site.change("w1", lambda node: node.description.volumes.add(name="shop_data"))
     site.put(file)
+    assert site.kinds(db="./data:/data") == [kind]
+
+
+@pytest.mark.parametrize("exists", [True, False])
+@pytest.mark.parametrize(("labels", "kind"), [({}, BIND), ({DATA_FOLDER: "./data"}, VOLUME)])
+def test_a_volume_that_the_file_has_declared_does_not_replace_a_folder_of_its_name(site, exists, labels, kind):
+    site.change("w1", lambda node: node.description.volumes.add(name="shop_data", labels={STACK: "shop"} | labels))
+    if exists:
+        (site.project / "data").mkdir()
     assert site.kinds(db="./data:/data") == [kind]
 
 
