@@ -20,7 +20,7 @@ from flota.specs.volumes.writers import is_only_writer
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 
-_TIED = "then waits for its node and gets no second replica"
+_TIED = "then waits for its node, is updated stop-first, and gets no second replica or canary"
 
 
 def user_steps(services: Iterable[Service], tasks: Iterable[Task], nodes: Iterable[Node]) -> Iterator[str]:
