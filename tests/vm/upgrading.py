@@ -11,6 +11,7 @@ from pathlib import PurePosixPath
 
 from ruamel.yaml import YAML
 
+from flota.admin.packaging.versions import own_version
 from tests.released.versions import PREVIOUS
 from tests.vm import projects
 from tests.vm.adding import expect, laptop_with_key, with_user
@@ -40,7 +41,7 @@ class Story:
             one.name: one for one in (projects.shop(), projects.blog(), projects.fleet(), projects.preview())
         }
         self.sites = {name: site for one in self.projects.values() for name, site in one.sites.items()}
-        # The paragraphs of `flota upgrade --check`, by service.
+        # The lines of `flota upgrade --check`, by service.
         self.steps: dict[str, str] = {}
         self.counts: list[str] = []
 
@@ -88,17 +89,15 @@ class Story:
         for name, site in self.sites.items():
             if site.is_written:
                 self.write(name, name)
-        self.wait_for_sites(self.nodes)
-        wait(
-            "the nodes report the writes",
-            lambda: self.root_lists("flota status || true", "blog_forum", "blog_wiki", "blog_journal"),
-            LIMIT,
-            5,
-        )
+        self.wait_for_sites()
+        self.wait_for_output(self.laptop, "su - ann -c 'flota upgrade --check'", *NAMED)
 
-    def root_lists(self, line: str, *parts: str) -> bool:
-        expect(self.first.inside("sh", "-c", line), *parts)
-        return True
+    def wait_for_output(self, machine: Machine, line: str, *parts: str) -> None:
+        def has_parts() -> bool:
+            expect(machine.inside("sh", "-c", line), *parts)
+            return True
+
+        wait(f"{line} has {', '.join(parts)}", has_parts, LIMIT, 3)
 
     def write(self, name: str, text: str) -> None:
         file = PurePosixPath(self.sites[name].file)
@@ -110,13 +109,13 @@ class Story:
             self.typed(self.first, project.deploy, user=project.user)
         expect(self.olga("! flota service scale preview_web=3"), "quota")
 
-    def urls(self, nodes: list[Machine]) -> list[str]:
+    def urls(self) -> list[str]:
         """Return the URL of each site on each node, also through the reverse proxy."""
         paths = [f"{site.port}{site.file}" for site in self.sites.values()] + ["80/run/secrets/key"]
-        return [f"http://{node.address}:{path}" for path in paths for node in nodes]
+        return [f"http://{node.address}:{path}" for path in paths for node in self.nodes]
 
-    def wait_for_sites(self, nodes: list[Machine]) -> None:
-        for url in self.urls(nodes):
+    def wait_for_sites(self) -> None:
+        for url in self.urls():
             wait(f"{url} answers", lambda url=url: bool(self.machines.client.get(url, projects.ROUTE)), LIMIT)
 
     def answer(self, name: str, file: str = "") -> str:
@@ -134,7 +133,7 @@ class Story:
         tasks, processes, saved = self.tasks(), self.everywhere(PROCESSES), self.everywhere(SAVED)
         client = self.machines.client
         with client.asking(
-            self.typed.transcript, self.urls(self.nodes) + asked(*self.nodes), projects.ROUTE, slowness
+            self.typed.transcript, self.urls() + asked(*self.nodes), projects.ROUTE, slowness
         ) as requests:
             yield
         gone = tasks - self.tasks()
@@ -165,7 +164,7 @@ class Story:
     def upgrade(self) -> None:
         with self.phase("The upgrade, with a package that the laptop builds"):
             self.ann("flota upgrade")
-        self.check_version(NEXT.partition("+")[0])
+        self.check_version(own_version())
         with self.phase("The unchanged files"):
             self.deploy()
         self.root(NAP.format(2_000_000))
@@ -183,14 +182,14 @@ class Story:
         self.machines.publish(package())
         with self.phase(f"The upgrade, with the command of {PREVIOUS} and a repository"):
             self.root("flota upgrade")
-        self.check_version(NEXT.partition("+")[0])
+        self.check_version(own_version())
 
     def become_final(self) -> None:
         risen = "journalctl --quiet --unit=flota --grep='all managers have this feature level' || true"
         with self.phase("The feature level rises", slowness=5):
             self.typed.say(f"  final after {wait('it is final', lambda: bool(self.everywhere(risen)), FINAL, 5):.0f} s")
             implicit = ("shop_db.data-", "shop_cms.app-", "blog_journal.pages-")
-            wait("the volumes are listed", lambda: self.root_lists("flota volume ls -q", *implicit), LIMIT, 2)
+            self.wait_for_output(self.first, "flota volume ls -q", *implicit)
         with self.phase("The unchanged files, at the new feature level"):
             self.deploy()
 
@@ -205,7 +204,7 @@ class Story:
         names = ("shop_db", "shop_cms", "blog_journal")
         for name in names:
             self.root(f"flota service update --quiet --force {name}")
-        self.wait_for_sites(self.nodes)
+        self.wait_for_sites()
         self.check_files(*names)
 
     def edit(self, name: str, words: str) -> None:
@@ -237,11 +236,13 @@ class Story:
             self.root(project.deploy)
         for name in ("shop_catalog", "blog_forum"):
             self.write(name, name)
-        self.wait_for_sites(self.nodes)
+        self.wait_for_sites()
         self.check_files(*self.sites)
 
     def remove_saved_volumes(self) -> None:
-        for command in re.findall(r"flota volume rm --node \w+ \S+\.saved-[-\w]+", self.root("flota status || true")):
+        for command in re.findall(
+            r"flota volume rm --node \w+ \S+\.saved-[-\w]+", self.root("flota status --all || true")
+        ):
             self.root(command)
         if self.everywhere(SAVED):
             raise Wrong("flota status was to list each saved volume")
