@@ -61,7 +61,7 @@ async def events(
     wanted.one_of("type", _KINDS)
     printer = EventPrinter(wanted, form)
     now = wall_time()
-    request = EventsRequest(follow=True)
+    request = EventsRequest(follow=True, in_batches=True)
     left: float | None = None
     if since is not None:
         request.since.CopyFrom(read_flag("since", lambda text: parse_since(text, now), since))

@@ -13,6 +13,7 @@ import click
 from flota.base.wall_time import wall_time_ns
 from flota.cli.streams.following import while_read
 from flota.client.reconnect import fail_over
+from flota.rpc.batches import unbatched
 from flota.rpc.resuming import resumed
 from flota.specs.event_cursor import EventCursor
 from flota.terminal.failures import BadFlag
@@ -131,9 +132,10 @@ async def _follow(session: Session, request: EventsRequest, printer: EventPrinte
             request.since.FromNanoseconds(began)
         return fail_over(session, error)
 
-    async with aclosing(resumed(lambda: session.control.Events(request), may_resume, retry_first=True)) as events:
-        async for event in events:
-            if cursor.advance(event.version.index, event.kind, event.id):
-                printer.print(event)
-                # From now on, resume by version instead of by time: the next leader's clock may be behind.
-                request.since.FromSeconds(0)
+    async with aclosing(resumed(lambda: session.control.Events(request), may_resume, retry_first=True)) as messages:
+        async for message in messages:
+            for event in unbatched(message):
+                if cursor.advance(event.version.index, event.kind, event.id):
+                    printer.print(event)
+                    # From now on, resume by version instead of by time: the next leader's clock may be behind.
+                    request.since.FromSeconds(0)
