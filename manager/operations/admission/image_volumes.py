@@ -23,7 +23,7 @@ from flota.specs.volumes.image_volumes import (
 )
 from flota.specs.volumes.implicit import are_caches
 from flota.specs.volumes.kept_files import NAMED
-from flota.specs.volumes.shipped_files import READ_ONLY, disposable_writes, shipped_at
+from flota.specs.volumes.shipped_files import READ_ONLY, disposable_writes, lasting_writes, shipped_at
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
@@ -49,7 +49,7 @@ def check_files_kept(tx: Transaction, stored: Service, spec: ServiceSpec) -> Non
         if mount is not None and mount.type == Mount.TYPE_IMAGE and not shipped_at(path, holder.spec.container.mounts):
             raise _refusal(spec, path, f"the mount of {mount.source} would hide", holder)
     if is_another(stored.spec.task, spec.task):
-        _check_still_mounted(holder, spec)
+        _check_still_mounted(holder, stored.spec, spec)
 
 
 def _has_several_replicas(spec: ServiceSpec) -> bool:
@@ -80,12 +80,14 @@ def keep_one_replica(tables: ReadTables, stored: Service, target: ServiceSpec) -
     return []
 
 
-def _check_still_mounted(holder: Task, spec: ServiceSpec) -> None:
+def _check_still_mounted(holder: Task, stored: ServiceSpec, spec: ServiceSpec) -> None:
     """Raise FilesAtRisk if the spec lacks the mount of a named volume that has received the files of a VOLUME."""
     mounts = spec.task.container.mounts
-    for path, directory in sorted(holder.status.container.kept_volumes.items()):
-        mount = mount_at(path, holder.spec.container.mounts) if directory.startswith(NAMED) else None
-        if mount is not None and mount_at(path, mounts) is None and not is_disposable(path, mounts):
+    for path in image_volumes.received_paths(holder):
+        mount = mount_at(path, holder.spec.container.mounts)
+        # A stopped service keeps its holder after an update has given the files up.
+        is_given_up = is_disposable(path, mounts) or is_disposable(path, stored.task.container.mounts)
+        if mount is not None and mount_at(path, mounts) is None and not is_given_up:
             raise FilesAtRisk(
                 f"service {spec.annotations.name} would start without the files of its image's VOLUME {path}, which "
                 f"are in volume {mount.source}: to keep them, leave it mounted (volumes: [NAME:{path}], and at the top "
@@ -101,8 +103,7 @@ def _refusal(spec: ServiceSpec, path: str, change: Wording, holder: Task | None 
         remedy = disposable_writes(spec) if change in (_SECOND_REPLICA, _CANARY) else f"first {READ_ONLY}, and deploy"
         return FilesAtRisk(
             f"service {name} has written to its shipped files at {path}, which " + change + ": to keep the files, "
-            f"mount a new named volume there, which receives them (volumes: [NAME:{path}]); "
-            f"if they are disposable, {remedy}"
+            f"{lasting_writes(path)}; if they are disposable, {remedy}"
         )
     text = f"service {name} has files in its image's VOLUME {path}, which " + change
     return FilesAtRisk(text + f": {remedies(path)}")

@@ -7,7 +7,6 @@ import shlex
 import pytest
 
 from flota.v1.backups_pb2 import BackupTarget
-from flota.v1.types_pb2 import ContainerStatus
 from tests.unit.cli.both_clients import CLIENTS, docker, names, send  # noqa: F401 - fixtures
 
 pytestmark = pytest.mark.slow
@@ -93,20 +92,16 @@ def test_the_remedy_removes_only_the_backup_plans_of_the_dropped_volume(swarm, f
 @FLOTA
 def test_the_remedy_gives_up_a_volume_that_has_received_the_files_of_an_implicit_one(swarm, flota, deploy):
     deploy(db("data:/data", "other:/other"))
-    task_id = swarm.run(swarm.cluster.add_task("shop_db", 1, "m1")).id
-
-    def run_task(kept_volumes):
-        task = copy.deepcopy(swarm.cluster.store.tasks.get(task_id))
-        task.spec.CopyFrom(swarm.cluster.service("shop_db").spec.task)
-        task.status.container.CopyFrom(ContainerStatus(container_id="c", kept_volumes=kept_volumes))
-        swarm.run(swarm.cluster.put(task))
-
-    run_task({"/data": "volume:shop_data"})
+    task = copy.deepcopy(swarm.cluster.store.tasks.get(swarm.run(swarm.cluster.add_task("shop_db", 1, "m1")).id))
+    task.spec.CopyFrom(swarm.cluster.service("shop_db").spec.task)
+    task.status.container.kept_volumes["/data"] = "volume:shop_data"
+    swarm.run(swarm.cluster.put(task))
+    assert "leave it mounted" in flota("service", "update", "--detach", "--mount-rm", "/data", "shop_db").err
     report(swarm)
     report(swarm, "shop_other")
     remedy = "service update --mount-add target=/data --mount-rm /other shop_db"
     assert follow_remedy(swarm, flota, deploy(db()).err) == [remedy]
-    run_task({})
+    # No task has started since, as in a stopped service.
     assert deploy(db()).status == 0
 
 

@@ -48,7 +48,7 @@ def test_only_a_task_that_runs_alone_gets_a_volume(rest):
     [
         (text(SHIPPED.replace("files:1", "files:2")), ""),
         (text(rest=START_FIRST), ""),
-        (text(rest=TWO), "shipped files at /app, which a second replica would lack"),
+        (text(rest=TWO), "shipped files at /app, which a second replica would lack.*a single file"),
         (text(SHIPPED.replace("files:1", "files:2"), CANARY), "a canary would lack.*lost_after"),
         (text(SHIPPED.replace("files:1", "files:2"), f"{CANARY} {CACHE}"), ""),
         (text(rest=f"{TWO} {CACHE}"), ""),
