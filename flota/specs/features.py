@@ -47,6 +47,7 @@ LARGE_STACKS = Feature(14, "a stack of this size")
 STACK_ORIGIN = Feature(14, "the record of a stack's files")
 # An earlier release would show it to clients.
 REMOVED_VERSIONS = Feature(14, "the record of a followed stack's removed secrets and configs")
+SPREAD_BINDS = Feature(14, "the record of a bind source that replicas write to on several nodes")
 PROJECT_FOLDERS = Feature(14, "creating the folders of a project")
 CONTAINER_KEYS = Feature(14, "cgroup, device_cgroup_rules, blkio_config or an empty entrypoint")
 

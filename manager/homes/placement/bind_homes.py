@@ -61,6 +61,8 @@ def _home_of_replicas(path: str, task: Task, service: Service, tables: ReadTable
     )
     if not spec.HasField("replicated") or needs_own_node or may_leave(spec):
         return None
+    if tables.bind_homes.get(spread_id(service, path)) is not None:
+        return None
     stored = stored_home(name, path, tables)
     if not (node_id := stored.node_id if stored is not None else task.node_id):
         return None
@@ -74,6 +76,29 @@ def _home_of_replicas(path: str, task: Task, service: Service, tables: ReadTable
     if sum(map(_runs, filter(is_replica, tasks))) < max(replicas_of(service), 2):
         return None
     return home_on(node, name, path)
+
+
+def newly_spread(task: Task, tables: ReadTables) -> list[BindHome]:
+    """Return a record without a node for each path that the task and a replica on another node write to.
+
+    The record outlasts the task history. Without it, replicas that a drain has put on one node would get a home there.
+    """
+    service = tables.services.get(task.service_id)
+    if service is None or not service.spec.HasField("replicated") or not (is_replica(task) and _runs(task)):
+        return []
+    mounts = (one for one in _data_mounts(task, tables) if not is_only_writer(service.spec, one))
+    paths = {expand(one.source, task, None) for one in mounts}
+    if not (new := {path for path in paths if tables.bind_homes.get(spread_id(service, path)) is None}):
+        return []
+    replicas = filter(is_replica, tables.tasks.by("service", service.id))
+    spread = {path for one in replicas if one.node_id != task.node_id and _runs(one) for path in paths_of(one, tables)}
+    name = service.spec.annotations.name
+    return [BindHome(id=spread_id(service, path), service=name, path=path) for path in sorted(new & spread)]
+
+
+def spread_id(service: Service, path: str) -> str:
+    """Return the id of the record of `newly_spread`. Unlike a home, that record ends with its service."""
+    return _id_of(f"{service.id} spread", path)
 
 
 def _devices(task: Task, tables: ReadTables) -> Iterator[Mount]:
@@ -99,7 +124,7 @@ def _home_in_stack(path: str, task: Task, service: Service, tables: ReadTables, 
     if not (stack := service.spec.annotations.labels.get(STACK)):
         return None
     homes = [one for one in tables.bind_homes if one.path == path and one.service.startswith(f"{stack}_")]
-    homes = [one for one in homes if is_created or tables.services.by_name(one.service) is None]
+    homes = [one for one in homes if one.node_id and (is_created or tables.services.by_name(one.service) is None)]
     allowed = (one for one in homes if (node := tables.nodes.get(one.node_id)) is None or placement_selects(task, node))
     return max(allowed, key=lambda one: one.meta.version.index, default=None)
 

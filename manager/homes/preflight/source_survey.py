@@ -58,7 +58,7 @@ class Survey:
 
     def homes_around(self, source: str) -> list[BindHome]:
         """The homes of the path, and of the paths above and below it, whichever service they belong to."""
-        homes = self.tables.bind_homes
+        homes = (home for home in self.tables.bind_homes if home.node_id)
         return [home for home in homes if is_within(home.path, source) or is_within(source, home.path)]
 
     def is_home_down(self, source: str) -> bool:

@@ -4008,6 +4008,7 @@ class BindHome(_message.Message):
     path: _builtins.str
     """The mount's source."""
     node_id: _builtins.str
+    """Empty in the record of a source that the service's replicas have written to on several nodes."""
     hostname: _builtins.str
     """The node's hostname, kept in case the node is removed."""
     is_local: _builtins.bool

@@ -236,6 +236,35 @@ async def test_a_home_is_stored_when_it_becomes_known(expected, given, monkeypat
     assert "".join(sorted(stored.node_id for stored in store.bind_homes)) == expected
 
 
+@cases(
+    spread_before=("", writer("c", slot=2, id="second")),
+    always_together=("b", writer("b", slot=2, id="second")),
+    never_started_there=("b", writer("c", ASSIGNED, slot=2, id="second")),
+    other_path_there=("b", task("c", of=service("db", "/opt", replicas=2), slot=2, id="second")),
+    before_the_feature_level=("b", writer("c", slot=2, id="second"), cluster(feature_level=13)),
+)
+@on_virtual_time
+async def test_replicas_that_a_drain_has_gathered_get_no_home(expected, given):
+    store = store_with(REPLICAS, writer("b"), *given)
+    async with running(bind_tracker.BindTracker(store, CLOCK, None)):
+        await asyncio.sleep(1)
+        await store.update(lambda tx: tx.remove(tx.tasks.get("second")))
+        await put(store, writer("b", slot=2, id="gathered"))
+        await asyncio.sleep(1)
+    assert "".join(found.node_id for found in bind_homes.homes_of(store.tasks.get("gathered"), store)) == expected
+
+
+@on_virtual_time
+async def test_the_record_of_a_spread_ends_with_its_service_and_is_no_home():
+    record = BindHome(id="former", service="shop_web", path="/srv")
+    store = store_with(CREATOR, record)
+    assert not bind_homes.homes_of(task("", of=CREATOR), store)
+    async with running(bind_tracker.BindTracker(store, CLOCK, None)):
+        await put(store, task("b", of=CREATOR))
+        await asyncio.sleep(1)
+    assert [stored.node_id for stored in store.bind_homes] == ["b"]
+
+
 ALL, CANNOT_START = having("abc"), ["cannot start on b, c"]
 
 
