@@ -116,7 +116,8 @@ def main() -> int:
         compile_bytecode()
         sides = options.side or [*([BEFORE] if options.before else []), FLOTA, PEER]
         # The sides alternate, because a machine's speed can vary over time.
-        results = [measure_side(*turn, options, figures) for turn in product(options.scale or SCALES, GROUPS, sides)]
+        turns = product(options.scale or SCALES, GROUPS, sides)
+        results = [measure_side(scale, group, side, options, figures) for scale, group, side in turns]
     print(table.render(figures))
     return int(not all(results))
 
