@@ -460,6 +460,42 @@ async def test_her_config_reaches_only_services_without_host_access(team, keys, 
             assert "config shop_script.2 is from ann" in world.status.failure
 
 
+@pytest.mark.parametrize(
+    ("keys", "user", "gets_it"), [(MOUNT, "ann", False), (MOUNT, "eve", True), ("init: true", "ann", True)]
+)
+@pytest.mark.parametrize("name", ["web", "added"])
+@on_virtual_time
+async def test_her_rotation_of_a_commits_config_reaches_only_services_without_host_access(
+    team, name, keys, user, gets_it
+):
+    def commit(**more):
+        services = {"web": "init: true"} | more
+        listed = ", ".join(f"{one}: {{image: 'app:1', configs: [script], {own}}}" for one, own in services.items())
+        return f"services: {{{listed}}}\nconfigs: {{script: {{content: committed}}}}"
+
+    def scripts():
+        tasks = world.store.tasks.by("service", service.id) if (service := world.store.services.by_name(own)) else ()
+        running = (task.spec.container for task in tasks if task.status.state == TaskState.TASK_STATE_RUNNING)
+        return {(world.store.configs.get(one.configs[0].config_id).spec.data, bool(one.mounts)) for one in running}
+
+    def use_rotated(spec):
+        [reference] = spec.task.container.configs
+        reference.config_name, reference.config_id = "shop_script.2", world.store.configs.by_name("shop_script.2").id
+
+    own = f"shop_{name}"
+    async with team() as world:
+        await world.follow(commit())
+        await world.store_file("shop_script", "rotated", user, CONFIG)
+        await world.by_hand(use_rotated, user)
+        await asyncio.sleep(200)
+        await world.do(secrets_and_configs.remove_file, CONFIG, "shop_script", user=user)
+        await world.push(commit(**{name: keys}))
+        assert ((b"rotated", keys == MOUNT) in scripts()) == gets_it
+        assert ("config shop_script.2 is from ann" in world.status.failure) != gets_it
+        await world.sync()
+        assert scripts() == {(b"committed", keys == MOUNT)}
+
+
 @on_virtual_time
 async def test_undoing_drift_does_not_create_a_service_with_her_config(team):
     async with team() as world:
