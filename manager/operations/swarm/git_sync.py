@@ -3,8 +3,16 @@
 import copy
 from collections.abc import MutableMapping, Sequence
 
-from flota.manager.access.owners import owner_of
-from flota.manager.access.permissions import acting_for, check_stack, may_read_secret, not_own, sharing_advice, stack_of
+from flota.manager.access.owners import caller_of, current_rights, owner_of
+from flota.manager.access.permissions import (
+    acting_for,
+    check_stack,
+    is_admin,
+    may_read_secret,
+    not_own,
+    sharing_advice,
+    stack_of,
+)
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Store, Transaction
 from flota.manager.store.versions import secret_in_effect
@@ -25,6 +33,7 @@ from flota.v1.following_pb2 import (
 )
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import FieldPaths
+from flota.v1.users_pb2 import Owner
 
 _MAX_WARNINGS = 200
 
@@ -80,8 +89,8 @@ def follow(
     stack.owner.CopyFrom(owner_of(op.caller_in(tx)))
     if stored is not None and stored.spec.variables_secret != spec.variables_secret:
         stack.ClearField("replaced_variables")
-    if stored is not None and stored.owner.user != stack.owner.user:
-        # The former owner may have had fewer rights.
+    if stored is not None and stored.owner.user != stack.owner.user and not _is_admin(tx, stored.owner):
+        # The former owner has accepted inputs only for a deploy with fewer rights.
         stack.ClearField("accepted_index")
         if stack.HasField("replaced_variables"):
             stack.replaced_variables.ClearField("accepted")
@@ -89,6 +98,13 @@ def follow(
     stack.status.outdated = True
     (tx.create if stored is None else tx.update)(stack)
     return stack
+
+
+def _is_admin(tx: Transaction, owner: Owner) -> bool:
+    try:
+        return is_admin(current_rights(tx, caller_of(owner)))
+    except PermissionDenied:
+        return False
 
 
 def sync(tx: Transaction, op: Operation, name: str) -> FollowedStack:

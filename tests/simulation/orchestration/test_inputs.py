@@ -300,9 +300,12 @@ async def test_following_accepts_her_password_but_not_her_path(team, earlier):
         assert (world.state[0], world.container().env) == ("synced", ["PASSWORD=two"]), world.status.failure
 
 
-@pytest.mark.parametrize(("owner", "state"), [("eve", "synced"), ("", "failed")])
+@pytest.mark.parametrize(
+    ("former", "owner", "state"),
+    [("eve", "eve", "synced"), ("eve", "", "synced"), ("", "eve", "synced"), ("ann", "eve", "failed")],
+)
 @on_virtual_time
-async def test_what_an_earlier_release_has_accepted_stays_so_for_the_same_owner(team, owner, state):
+async def test_what_an_admin_has_accepted_in_an_earlier_release_stays_so(team, former, owner, state):
     def accept(tx):
         stack = copy.deepcopy(tx.followed_stacks.by_name("shop"))
         stack.accepted_index = stack.meta.version.index
@@ -310,7 +313,7 @@ async def test_what_an_earlier_release_has_accepted_stays_so_for_the_same_owner(
 
     async with team() as world:
         await world.store_file("shop_env", "DIR=/etc")
-        await world.follow(web(""), variables_secret="shop_env")
+        await world.follow(web(""), former, variables_secret="shop_env")
         await world.store.update(accept)
         await world.follow(web("volumes: ['${DIR:-/srv}:/srv']"), owner, variables_secret="shop_env")
         assert world.state[0] == state
