@@ -7,7 +7,7 @@ from flota.cli.groups import Command
 from flota.cli.stack.project import file_options, project_of
 from flota.terminal.failures import CommandFailed
 from flota.terminal.output.screen import echo
-lazy from flota.cli.stack.choice import choose_for_preview
+lazy from flota.cli.stack.choice import choose_for_any_stack
 lazy from flota.specs.messages.diagnostics import diagnostic_of
 lazy from flota.stacks.compose.swarm_values import compares_with_swarm
 lazy from flota.stacks.compose.writing import to_yaml
@@ -34,7 +34,7 @@ def config(
     form: str | None,
 ) -> None:
     """Print the resulting Compose file: merged, checked, with variables substituted and short forms expanded."""
-    choice = choose_for_preview(files, env_files)
+    choice = choose_for_any_stack(files, env_files)
     try:
         project = project_of(
             choice.paths, choice.sources, choice.env_files, profiles, choice.name, with_variables=not skip_interpolation

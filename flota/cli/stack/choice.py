@@ -118,6 +118,21 @@ async def choose(session: Session, files: Sequence[str], env_files: Sequence[str
         raise BadFlag(error.of("stack name")) from None
 
 
+def choose_for_any_stack(files: Sequence[str], env_files: Sequence[str]) -> Choice:
+    """Choose for a command whose output may be deployed under any name, in any swarm.
+
+    Like a stack that a script names, it gets neither the overrides for development nor the folder's name.
+    """
+    try:
+        plain, default = _candidates(files, env_files)
+    except ComposeError as error:
+        raise CommandFailed(diagnostic_of(error)) from None
+    if default is not plain:
+        flags = shell_words(*_flags(default))
+        echo(f"Warning: only {plain.paths[0]} is read; for the files of Docker Compose, add {flags}", err=True)
+    return Choice(plain.paths, plain.sources, plain.env_files, "")
+
+
 def choose_for_preview(files: Sequence[str], env_files: Sequence[str]) -> Choice:
     """Like `choose` without a name, for commands that need no swarm. Raises ClientError.
 

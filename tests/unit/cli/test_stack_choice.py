@@ -49,7 +49,7 @@ def stacks(swarm):
 
 
 def previewed(flota):
-    return json.loads(flota("stack", "config", "--format", "json").out)["services"]["web"]["environment"]["FROM"]
+    return "override" if "Reading compose.yaml, compose.override.yaml" in flota("stack", "lint").err else "base"
 
 
 def test_a_new_stack_reads_the_override_and_goes_on_doing_so(swarm, flota, deploy):
@@ -165,6 +165,17 @@ def test_a_folder_without_a_valid_name_needs_one(swarm, flota):
 def test_a_name_with_an_unset_variable_selects_no_stack(swarm, flota, name):
     put("compose.yaml", more=f"name: {name}")
     assert (flota("stack", "deploy", "-d").status != 0, stacks(swarm)) == (True, {})
+
+
+def test_the_output_of_config_takes_no_override_and_no_name_to_another_stack(swarm, flota, deploy):
+    put("compose.yaml", "base of ${COMPOSE_PROJECT_NAME:-app}")
+    for _ in ("new", "deployed with the override"):
+        done = flota("stack", "config")
+        Path("printed.yaml").write_text(done.out)
+        deploy("-c", "printed.yaml", "production")
+        assert stacks(swarm)["production"] == "base of app"
+        deploy()
+    assert "FROM: override" in flota("stack", "config", *shlex.split(done.err.partition(" add ")[2])).out
 
 
 def test_previews_need_no_swarm(flota):
