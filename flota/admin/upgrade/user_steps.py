@@ -7,6 +7,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.networks.firewall_exemptions import exempt_owners
+from flota.specs.networks.firewalls import bypassing, tcp_port, whole_ranges
+from flota.specs.networks.port_conflicts import ingress_ports
+from flota.specs.routing.reverse_proxy import PORTS
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
 from flota.specs.task_states import is_replica, is_wanted
@@ -17,7 +21,7 @@ from flota.specs.volumes.implicit import are_caches
 from flota.specs.volumes.kept_names import service_of_saved
 from flota.specs.volumes.shipped_files import disposable_writes, keeps_shipped_files
 from flota.specs.volumes.writers import is_only_writer
-from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.objects_pb2 import FirewallExemptions, Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 
 _TIED = "then waits for its node, is updated stop-first, and gets no second replica or canary"
@@ -41,6 +45,26 @@ def user_steps(services: Iterable[Service], tasks: Iterable[Task], nodes: Iterab
             f"saved volumes, such as {saved[0]}, will no longer be rotated or deleted from a full disk; "
             "`flota status` will list them, so that you can remove those that you do not need"
         )
+
+
+def closing_ports(
+    services: Iterable[Service], tasks: Iterable[Task], nodes: Sequence[Node], exemptions: FirewallExemptions
+) -> Iterator[str]:
+    """Yield a line for each port that bypasses a firewall only because a node of 0.11.0 cannot copy packets."""
+    placed = {(task.service_id, task.node_id) for task in tasks if is_replica(task) and is_wanted(task)}
+    published = [
+        ("the reverse proxy", tcp_port(number), [node for node in nodes if number in node.description.proxy_ports])
+        for number in PORTS
+    ]
+    for service in sorted(services, key=lambda service: service.spec.annotations.name):
+        whose = f"service {service.spec.annotations.name}"
+        hosts = [node for node in nodes if (service.id, node.id) in placed]
+        for ports in whole_ranges(service.endpoint):
+            published.append((whose, ports, list(nodes) if ingress_ports([ports.first]) else hosts))
+    for whose, ports, publishing in published:
+        for denied in bypassing(ports, publishing):
+            if not exempt_owners(exemptions, denied.protocol, denied.numbers):
+                yield f"{whose}: {denied.bypass_text}. The upgrade ends that; {denied.remedy}"
 
 
 def _blocked_failovers(specs: Sequence[ServiceSpec]) -> Iterator[str]:

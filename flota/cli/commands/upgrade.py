@@ -22,13 +22,13 @@ lazy from flota.admin.upgrade.plan import Snapshot, UpgradePlan, in_order, is_ma
 lazy from flota.admin.upgrade.protections import print_missing_protections
 lazy from flota.admin.upgrade.run import RealSwarm, Stopped, Swarm, carry_out
 lazy from flota.admin.upgrade.target import Target, choose
-lazy from flota.admin.upgrade.user_steps import user_steps
+lazy from flota.admin.upgrade.user_steps import closing_ports, user_steps
 lazy from flota.cli.commands.backup import save
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.specs.features import LEVEL
 lazy from flota.specs.syntax.units import NANO, parse_duration
 lazy from flota.terminal.output.tables import Column, print_rows
-lazy from flota.v1.control_pb2 import ListServicesRequest, ListTasksRequest
+lazy from flota.v1.control_pb2 import GetClusterRequest, ListServicesRequest, ListTasksRequest
 lazy from flota.v1.upgrades_pb2 import NodeRelease, Package
 
 _BACKUPS = Path("/var/backups/flota")
@@ -220,7 +220,12 @@ async def _print_user_steps(session: Session, snapshot: Snapshot) -> None:
     if snapshot.feature_level < LEVEL:
         services = (await session.control.ListServices(ListServicesRequest())).services
         tasks = (await session.control.ListTasks(ListTasksRequest())).tasks
-        for step in user_steps(services, tasks, snapshot.nodes):
+        cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+        steps = list(user_steps(services, tasks, snapshot.nodes))
+        # Before 0.11.0 all ports bypass the firewall, and the upgrade to that release exempts them.
+        if cluster.HasField("firewall_exemptions"):
+            steps += closing_ports(services, tasks, snapshot.nodes, cluster.firewall_exemptions)
+        for step in steps:
             echo(f"flota: warning: {step}", err=True)
 
 
