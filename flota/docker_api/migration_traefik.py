@@ -8,6 +8,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import pairwise
+from pathlib import PurePosixPath
 
 from flota.docker_api.docker_swarm import Json
 from flota.specs.messages.command_lines import shell_words
@@ -19,8 +20,8 @@ _RULES = frozenset({"http.middlewares", "http.tls.options"})
 _OPTION = re.compile(
     r"entrypoints\.([^.]+)\.(address|asdefault|http\.middlewares|http\.tls\.options)(?:\[\d+\])?", re.IGNORECASE
 )
-_EXPOSING = ("providers.docker.exposedbydefault", "providers.swarm.exposedbydefault")
-_STATIC_FILES = ("/traefik.toml", "/traefik.yaml", "/traefik.yml")
+_STATIC_FILES = ("traefik.toml", "traefik.yaml", "traefik.yml")
+_EXPOSING = re.compile(r"providers\.(docker|swarm)\.exposedbydefault")
 _CREATE = f"flota config create --label {PURPOSE}={MIDDLEWARES}"
 
 
@@ -31,7 +32,9 @@ class Traefik:
     name: str
     # Empty if they are in a file.
     entry_points: Sections
-    exposes_by_default: bool = True
+    # Whether the labels of a service, and those of its containers, need traefik.enable.
+    hides_services: bool = False
+    hides_containers: bool = False
 
     @classmethod
     def among(cls, services: Iterable[Json]) -> Traefik | None:
@@ -44,14 +47,22 @@ class Traefik:
             for name, option, value in _options(spec):
                 options = entry_points.setdefault(name, {})
                 options[option] = f"{options[option]},{value}" if option in _RULES & options.keys() else value
-        settings = (one for spec in specs for one in _settings(_container(spec)))
-        exposes = all(is_true(value) for key, value in settings if key.lower() in _EXPOSING)
-        return cls(specs[0].get("Name", ""), entry_points, exposes) if specs else None
+        settings = [(key.lower(), value) for spec in specs for key, value in _settings(_container(spec))]
+        providers = {key.split(".")[1] for key, _ in settings if key.startswith("providers.")}
+        if providers and not entry_points:
+            # Traefik's default.
+            entry_points = {"http": {"address": ":80"}}
+        # Before version 3, the provider docker also read the labels of services.
+        hiding = {key.split(".")[1] for key, value in settings if _EXPOSING.fullmatch(key) and not is_true(value)}
+        hides_services = ("swarm" if "swarm" in providers else "docker") in hiding
+        return cls(specs[0].get("Name", ""), entry_points, hides_services, bool(hiding)) if specs else None
 
     def refusal(self, spec: ServiceSpec, defined: Collection[str]) -> str:
         """Return why the service's routes could lack access rules, or "". This swarm has the entry points `defined`."""
         routers = [route.router for route in spec.routes if route.HasField("router")]
-        if routers and not self.exposes_by_default and "traefik.enable" not in map(str.lower, traefik_labels(spec)):
+        labels = traefik_labels(spec)
+        hides = self.hides_services if labels.items() <= spec.annotations.labels.items() else self.hides_containers
+        if routers and hides and "traefik.enable" not in map(str.lower, labels):
             return (
                 f"{self.name} does not expose it, but flota would; "
                 "first add traefik.enable=false to its labels for Traefik, in Docker and in its Compose file"
@@ -67,6 +78,9 @@ class Traefik:
         used = sorted(missing.keys() & {name for router in routers for name in router.entry_points or missing})
         if not used:
             return ""
+        # Without those that are marked as default, a router that names none would get the rules of all others.
+        undefined = ((name, options) for name, options in self.entry_points.items() if name not in defined)
+        missing |= {name: options for name, options in undefined if is_true(options.get("asdefault", ""))}
         return (
             f"its routes would lack the middlewares or TLS options of Traefik's entry point {', '.join(used)}; "
             f"first run: echo {shell_words(json.dumps({'entryPoints': missing}))} | {_CREATE} {config} -"
@@ -88,10 +102,15 @@ def _is_traefik(spec: Json) -> bool:
 def _has_static_file(container: Json) -> bool:
     """Traefik then ignores its flags and variables."""
     files = (*(container.get("Configs") or ()), *(container.get("Secrets") or ()))
-    paths = [f"/{(one.get('File') or {}).get('Name')}" for one in files]
-    paths += [mount.get("Target") or "" for mount in container.get("Mounts") or ()]
+    paths = [PurePosixPath("/", (one.get("File") or {}).get("Name") or "") for one in files]
+    paths += [PurePosixPath(mount.get("Target") or "") for mount in container.get("Mounts") or ()]
+    variables = dict(line.partition("=")[::2] for line in container.get("Env") or ())
+    searched = ("/etc/traefik", variables.get("XDG_CONFIG_HOME", "/"), container.get("Dir") or "/")
+    folders = set(map(PurePosixPath, searched))
     is_named = any(key.lower() == "configfile" for key, _ in _flags(container))
-    return is_named or any(path.endswith(_STATIC_FILES) for path in paths)
+    return is_named or any(
+        path.name in _STATIC_FILES and (path.parent in folders or path.parent.name == ".config") for path in paths
+    )
 
 
 def _flags(container: Json) -> Iterator[tuple[str, str]]:
@@ -103,9 +122,12 @@ def _flags(container: Json) -> Iterator[tuple[str, str]]:
 
 
 def _settings(container: Json) -> Iterator[tuple[str, str]]:
+    """Traefik reads its variables only if it has no flags."""
+    if flags := list(_flags(container)):
+        yield from flags
+        return
     for key, _, value in (line.partition("=") for line in container.get("Env") or () if line.startswith("TRAEFIK_")):
         yield key.removeprefix("TRAEFIK_").lower().replace("_", "."), value
-    yield from _flags(container)
 
 
 def _options(spec: Json) -> Iterator[tuple[str, str, str]]:

@@ -103,6 +103,12 @@ WEB = "--entrypoints.web.address=:80"
         ({"Env": ["TRAEFIK_ENTRYPOINTS_WEB_HTTP_TLS_OPTIONS=mtls@file"]}, "web", "mtls@file"),
         ({}, "web", "Docker does not show them"),
         ({"Args": [WEB], "Mounts": [{"Target": "/etc/traefik/traefik.yml"}]}, "web", "Docker does not show them"),
+        ({"Args": [WEB], "Configs": [{"File": {"Name": "traefik.toml"}}]}, "web", "Docker does not show them"),
+        ({"Args": [WEB], "Mounts": [{"Target": "/etc/traefik/dynamic/traefik.yml"}]}, "web", ""),
+        ({"Args": ["--providers.swarm"]}, "", ""),
+        ({"Args": ["--log.level=DEBUG"]}, "", "Docker does not show them"),
+        ({"Args": [WEB], "Env": ["TRAEFIK_ENTRYPOINTS_WEB_HTTP_MIDDLEWARES=a"]}, "web", ""),
+        ({"Args": ["--entrypoints.web.asDefault", "--entrypoints.admin.http.middlewares=a"]}, "", '"asdefault"'),
         ({"Image": "traefik/whoami"}, "web", ""),
     ],
 )
@@ -131,6 +137,19 @@ def test_a_service_that_traefik_does_not_expose_gets_no_route(exposes, enable, h
     ]
     step = plan(DockerSwarm(services=services), ThisSwarm(), {}, {("service", "traefik")}).steps[0]
     assert (step.spec and [route.host for route in step.spec.routes]) == hosts
+
+
+@pytest.mark.parametrize(
+    ("providers", "of_container", "is_refused"),
+    [("swarm", False, False), ("swarm", True, True), ("docker.swarmMode", False, True)],
+)
+def test_each_provider_hides_only_the_labels_that_it_reads(providers, of_container, is_refused) -> None:
+    labels = {"Labels": {"traefik.http.routers.r.rule": "Host(`a.b`)"}}
+    app = {"Name": "app", "TaskTemplate": {"ContainerSpec": {"Image": "app"} | (labels if of_container else {})}}
+    flags = [WEB, f"--providers.{providers}", "--providers.docker.exposedByDefault=false"]
+    traefik = {"Name": "traefik", "TaskTemplate": {"ContainerSpec": {"Image": "traefik", "Args": flags}}}
+    source = DockerSwarm(services=[{"Spec": app | ({} if of_container else labels)}, {"Spec": traefik}])
+    assert bool(plan(source, ThisSwarm(), {}, {("service", "traefik")}).blocked) == is_refused
 
 
 def test_notes_mention_volumes_constraints_and_node_labels() -> None:
