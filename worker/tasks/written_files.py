@@ -74,7 +74,7 @@ async def hand_on_writes(task: Task, status: TaskStatus, files: Files) -> None:
 
 
 async def save_left_files(task: Task, status: TaskStatus, files: Files) -> dict[str, str]:
-    """Save the files that an ended command or job has left in place of volumes. Return `ContainerStatus.left_files`.
+    """Save the files that an ended command has left in place of volumes. Return `ContainerStatus.left_files`.
 
     Those in place of a named volume get a new volume. The others are merged into one for each path, because every
     release may leave a log or a cache there.

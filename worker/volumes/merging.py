@@ -51,7 +51,7 @@ def _merge(source: int, target: int, conflict: Conflict) -> None:
                 continue
             if conflict is Conflict.RENAME_ARRIVING:
                 new_name = _free_name(name, target)
-            elif not (are_files and conflict is Conflict.REPLACE):
+            elif conflict is not Conflict.REPLACE or stat.S_ISDIR(arriving.st_mode) or stat.S_ISDIR(present.st_mode):
                 os.rename(name, _free_name(name, target), src_dir_fd=target, dst_dir_fd=target)
         if stat.S_ISDIR(arriving.st_mode):
             _move_directory(name, source, new_name, target, conflict)

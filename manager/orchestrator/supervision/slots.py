@@ -47,7 +47,6 @@ from flota.specs.rollout.lifecycle import (
     serves_or_runs_job,
 )
 from flota.specs.rollout.monitoring import monitor, stopped_at
-from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import (
     ended_as_expected,
@@ -283,9 +282,6 @@ def new_slot_task(service: Service, key: Key, world: World, desired: Desired, wh
         task.implicit_mounts.extend(one for one in implicit_mounts(stored) if one.target in task.inherited_volumes.held)
     if not is_job(service):
         task_ports.set_ports(task, service, world)
-    elif is_replica(task) and has_one_replica(service.spec):
-        # No later task takes over a job's VOLUMEs, so the node saves their files as it does a command's.
-        task.left_image_volumes.SetInParent()
     return task
 
 

@@ -2585,8 +2585,8 @@ class Task(_message.Message):
 
     @_builtins.property
     def left_image_volumes(self) -> Global___LeftImageVolumes:
-        """Set for a command of a single replica, and for a job of one task. The node also saves the files that it leaves in
-        the image's other VOLUMEs, which only the node knows.
+        """Set for a command of a single replica. The node also saves the files that it leaves in the image's other VOLUMEs,
+        which only the node knows.
         """
 
     @_builtins.property

@@ -26,7 +26,6 @@ JOBS = """
     deploy: {mode: replicated-job}
     volumes: ["./app:/app", /app/conf]
   nightly: {<<: *job, x-flota: {schedule: "@yearly"}}
-  scratch: {<<: *job, command: sh -c "date >/data/dump", volumes: ["./app:/app", /data]}
 """
 
 
@@ -178,14 +177,16 @@ def test_no_command_job_or_rollback_drops_files(make_lab, tmp_path: Path) -> Non
     m1.flota("stack", "rollback", "shop")
     assert shop.run("cat /app/upload /shop.db") == "photo 1 row"
 
-    # What a job writes to an unnamed volume is disposable.
+    # What a job writes to an unnamed volume or a VOLUME is disposable.
     shop.text += JOBS
     shop.write(**{"app/job": "cat /app/main /data/seed | tee /app/report /data/dump /app/conf/scratch"})
     shop.deploy()
     m1.flota("service", "run", "shop_nightly")
-    saved = {"report": "1 1", "dump": "1 1"}
+    saved = {"report": "1 1"}
     wait_until(lambda: shop.files("shop_once.") == shop.files("shop_nightly.") == saved, "the jobs' files", 60)
-    assert not shop.volumes("shop_scratch")
+    shop.write(**{"app/job": "echo 2 >/app/report"})
+    shop.deploy()
+    wait_until(lambda: shop.files("shop_once.") == {"report": "2"}, "the next run's file", 60)
     assert "stay in volume" not in m1.exec(["flota", "stack", "rm", "--volumes", "shop"]).stderr
     assert not shop.volumes("shop")
 

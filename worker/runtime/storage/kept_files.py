@@ -100,7 +100,10 @@ class KeptFiles:
         mount, paths = task.spec.container.mounts[number], self._directories.paths(task.id)
         name = volume.removeprefix(NAMED) or saved.merged_name(task, target_of(mount))
         labels = None if volume else saved.labels_for(task, target_of(mount), None)
-        return name if await written_copies.save(mount, number, paths, self._volumes, name, labels) else ""
+        # A job may run every minute. Each run overwrites its report or log, as it would in the project's folder.
+        is_job = task.HasField("job_iteration")
+        is_written = await written_copies.save(mount, number, paths, self._volumes, name, labels, replaces=is_job)
+        return name if is_written else ""
 
     async def carry_over_shipped(self, task: Task, number: int, layers: Sequence[str]) -> str:
         """Make the implicit volume of a running container that has its own copy of an image mount, and return it.

@@ -20,31 +20,41 @@ from flota.worker.volumes.transfer.system import sync_file_system
 
 
 async def save(
-    mount: Mount, number: int, paths: ContainerPaths, volumes: Volumes, name: str, labels: Mapping[str, str] | None
+    mount: Mount,
+    number: int,
+    paths: ContainerPaths,
+    volumes: Volumes,
+    name: str,
+    labels: Mapping[str, str] | None,
+    *,
+    replaces: bool = False,
 ) -> bool:
     """Merge the writes to the image mount with this index into a volume. Return whether there were any.
 
-    Without `labels`, the volume is an implicit one, which has the unchanged files. The container must have ended, and
-    may be removed with `keep_log` after a failure. The call may be repeated. Raises ContainerError, OSError.
+    Without `labels`, the volume is an implicit one, which has the unchanged files. There, or with `replaces`, a file
+    replaces the one with its name. The container must have ended, and may be removed with `keep_log` after a failure.
+    The call may be repeated. Raises ContainerError, OSError.
     """
     await in_thread(_set_apart, mount, number, paths)
     directories = await in_thread(matching, paths.state, f"{UNSAVED}{number}-*")
     for directory in directories:
-        await merge_into(volumes, directory, name, labels)
+        await merge_into(volumes, directory, name, labels, replaces=replaces)
     return bool(directories)
 
 
-async def merge_into(volumes: Volumes, directory: Path, name: str, labels: Mapping[str, str] | None) -> None:
+async def merge_into(
+    volumes: Volumes, directory: Path, name: str, labels: Mapping[str, str] | None, *, replaces: bool = False
+) -> None:
     """Move a directory's files into a volume, and delete the directory. Raises ContainerError, OSError."""
     await volumes.create(name, Driver(), labels or {})
     async with volumes.lock(name):
-        conflict = await in_thread(_conflict, volumes, name, is_implicit=labels is None)
+        conflict = await in_thread(_conflict, volumes, name, replaces=replaces or labels is None)
         await in_thread(_merge, directory, volumes.mountpoint(name), conflict)
     volumes.changed()
 
 
-def _conflict(volumes: Volumes, name: str, *, is_implicit: bool) -> Conflict:
-    if not is_implicit:
+def _conflict(volumes: Volumes, name: str, *, replaces: bool) -> Conflict:
+    if not replaces:
         return Conflict.RENAME_ARRIVING if volumes.users(name) else Conflict.RENAME_PRESENT
     is_single_file = read_listing(volumes.mountpoint(name)).image_id.startswith(SHIPPED_FILE)
     return Conflict.OVERWRITE if is_single_file else Conflict.REPLACE

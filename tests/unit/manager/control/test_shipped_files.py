@@ -116,7 +116,7 @@ def test_a_command_keeps_its_own_copy_and_has_its_writes_saved(written):
     [
         (text(), True, []),
         (text(rest=TWO), True, None),
-        (text(rest="replicated_job {}"), True, []),
+        (text(rest="replicated_job {}"), True, None),
         (text(READ_ONLY), False, []),
         (text("type: TYPE_VOLUME target: '/data'"), False, ["/data"]),
         (text("type: TYPE_VOLUME source: 'a' target: '/data' volume_on_loss: ON_LOSS_EMPTY"), False, ["/data"]),

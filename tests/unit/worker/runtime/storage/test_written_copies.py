@@ -84,6 +84,16 @@ async def test_no_task_overwrites_the_files_of_another(tmp_path, volumes, user, 
     assert read(volumes.mountpoint("saved")) == {"up/a": "1", "up/b": "2", "up/log": log, "up/log.~1~": other} | shapes
 
 
+@pytest.mark.parametrize("user", ["", "reader"])
+async def test_the_runs_of_a_job_add_only_new_names(tmp_path, volumes, user):
+    await volumes.create("saved", Driver(), {}, user)
+    for run in "123":
+        paths = ended_task(tmp_path, run, {"log": run, f"out/{run}": run})
+        (paths.state / "images/0/upper/content/latest").symlink_to(f"out/{run}")
+        await written_copies.save(MOUNT, 0, paths, volumes, "saved", {}, replaces=True)
+    assert read(volumes.mountpoint("saved")) == {"log": "3", "latest": "3", "out/1": "1", "out/2": "2", "out/3": "3"}
+
+
 async def test_equal_files_are_kept_once_and_a_link_is_not_followed(tmp_path, volumes):
     await volumes.create("saved", Driver(), {})
     (outside := tmp_path / "outside").mkdir()
