@@ -257,7 +257,7 @@ class Maker:
         data = await self._data(container, mount, paths, number, content)
         part = await self._single_file(container, mount, number, data) if seed is None else ""
         if name and task.inherited_volumes.makes_volumes and not (container.again or container.volumes_from or part):
-            is_other_image = (await in_thread(read_listing, data)).image_id != image_id
+            is_other_image = not (await in_thread(read_listing, data)).image_id.startswith(image_id)
             is_receiving = await in_thread(self._is_replacing_files, container, paths, mount)
             has_files = seed is not None or await in_thread(image_volumes.holds_files, content)
             if has_files and not image_id.startswith(SHIPPED_FILE):

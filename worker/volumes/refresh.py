@@ -66,7 +66,10 @@ class Entry(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """The image's files in a volume, by their paths from its root. `image_id` is empty during a change."""
+    """The image's files in a volume, by their paths from its root.
+
+    `image_id` may have further words after the id. It is empty during a change.
+    """
 
     image_id: str
     settings: str
@@ -255,11 +258,16 @@ def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points
         return not any(f"{path}/".startswith(f"{one}/") or one.startswith(f"{path}/") for one in mount_points)
 
     old = read_listing(".")
+    if mode is Mode.REPLACE:
+        old = old._replace(files=_empty_files(mount_points) | old.files)
+        if image_id.startswith(SHIPPED_FOLDER):
+            _give_made_directories(content, old, mount_points)
     found = {path: status for path, status in _walk(content) if mode is Mode.NOTE or is_free(path)}
     if found:
         # An empty root is only the mount point that stands for files which the image no longer has.
         found["."] = os.fstat(content)
     if mode is Mode.ADD_PROGRAMS:
+        _make_executable(found, old)
         found = {
             path: status
             for path, status in found.items()
@@ -307,6 +315,33 @@ def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points
         new |= {path: entry for path, entry in old.files.items() if not is_free(path)}
         attributes |= {path: one for path, one in old.attributes.items() if not is_free(path)}
         _finish(content, found, Listing(image_id, settings, new, attributes), old, stale)
+
+
+def _empty_files(mount_points: Sequence[str]) -> dict[str, Entry]:
+    """Return the files that the runtime has made as mount points. Like an image's, they go when their mount goes."""
+    return {
+        path: Entry([_digest(path, status)], 0, status.st_mtime_ns)
+        for path in mount_points
+        if (status := _status(path)) is not None and stat.S_ISREG(status.st_mode) and not status.st_size
+    }
+
+
+def _give_made_directories(content: int, old: Listing, mount_points: Sequence[str]) -> None:
+    """Give the owner of shipped files the directories that the runtime has made for mounts and as working directory."""
+    if not (owner := os.fstat(content)).st_uid:
+        return
+    new = (path for path, status in _walk(content) if stat.S_ISDIR(status.st_mode) and path not in old.attributes)
+    for path in {*new, *(parent for one in mount_points for parent in _from_top(one))} - {LIST_FOLDER}:
+        if (status := _status(path)) is not None and stat.S_ISDIR(status.st_mode) and not status.st_uid:
+            chown(path, owner.st_uid, owner.st_gid)
+
+
+def _make_executable(found: dict[str, os.stat_result], old: Listing) -> None:
+    """Add the executable bits to the files that the image has turned into programs."""
+    for path, wanted in found.items():
+        is_altered = stat.S_ISREG(wanted.st_mode) and old.attributes.get(path) != _attributes(wanted)
+        if is_altered and (status := _status(path)) is not None and stat.S_ISREG(status.st_mode):
+            os.chmod(path, stat.S_IMODE(status.st_mode) | wanted.st_mode & 0o111)
 
 
 def _is_new_program(path: str, status: os.stat_result, old: Listing) -> bool:

@@ -48,3 +48,22 @@ configs: {own: {file: etc/config}}
         assert run("cat shop.db app/conf/log site/conf/log app/dropped/*") == "1 row row row row"
     kept = [path.read_text() for path in m1.disk.glob("flota/**/volumes/shop_web.*/_data/*") if path.is_file()]
     assert kept.count("1\nrow\n") == len(FILES)
+
+    # The same commit without the mounts that hid a part of it.
+    (tmp_path / "app/lib").mkdir()
+    deploy("3", ["app/lib"], rest)
+    inner = rest.replace('"./app:/app"', '"./app:/app", /app/lib').replace("/etc/config}", "/app/flag}")
+    for text in (inner, rest):
+        deploy("4", ["app/lib"], text)
+    assert run("cat app/lib/main; test ! -e app/flag") == "4"
+
+    # An unwritten VOLUME follows its image. A written one stays as it is.
+    for tag, lines in {
+        "2": "RUN mkdir -p /a/old /b/old",
+        "3": "RUN mkdir -p /a/new /b/new && chown 1000 /a /b",
+    }.items():
+        (tmp_path / "Dockerfile").write_text(f"FROM busybox\n{lines}\nVOLUME /a /b\n")
+        m1.flota("image", "build", "--network", "none", "-t", f"web:{tag}", str(tmp_path))
+        m1.flota("service", "update", "--image", f"web:{tag}", "shop_web")
+        m1.flota("exec", "--user", "0", "shop_web", "sh", "-c", "echo row >/b/rows")
+    assert run("stat -c %u a b; ls -d [ab]/new") == "1000 0 a/new"

@@ -25,6 +25,7 @@ from flota.worker.runtime.filesystem.mounts import Mounter, delete, unmount_belo
 from flota.worker.runtime.security.user_namespace import UserNamespace
 from flota.worker.runtime.storage import image_volumes, left_files, project_mounts, shipped_files, written_copies
 from flota.worker.volumes import implicit, saved
+from flota.worker.volumes.copy_up import LIST_FOLDER
 from flota.worker.volumes.filling import copy_up
 from flota.worker.volumes.refresh import SHIPPED_FILE, SHIPPED_FOLDER, Mode, read_listing
 from flota.worker.volumes.store import Volumes
@@ -198,15 +199,20 @@ class KeptFiles:
                 return
             content = await in_thread(rootfs_paths.resolve, paths.rootfs, path)
             if not listing.files and not await in_thread(image_volumes.holds_files, content):
+                is_new_image = mode is Mode.REPLACE and task.inherited_volumes.image_id not in ("", image_id)
+                if is_new_image and not await in_thread(implicit.has_writes, data):
+                    # An unwritten volume gets the directories and owners that a new one would have.
+                    await copy_up(content, data, users, merges=True)
                 return
             if not await in_thread(is_dir, content):
                 # The image lacks the path, and the container's mount point is in a mount above it.
                 await in_thread((content := place / "empty").mkdir, parents=True, exist_ok=True)
-        if (listing.image_id, listing.settings) == (version := (image_id, implicit.settings_of(task))):
-            return
         mounts = json.loads(await in_thread(paths.config.read_bytes))["mounts"]
         below = image_volumes.mount_points_below(path, (mount["destination"] for mount in mounts))
-        await implicit.refresh(mode, content, data, version, below, users)
+        # A refresh skips what these mounts hide, so another one is due when they change.
+        image_id = " ".join([image_id, *sorted(set(below) - {LIST_FOLDER})])
+        if (listing.image_id, listing.settings) != (version := (image_id, implicit.settings_of(task))):
+            await implicit.refresh(mode, content, data, version, below, users)
 
     async def remove_if_unwritten(self, volume: str) -> None:
         """Delete an implicit volume that no container uses, if it has only the files of an image."""

@@ -152,6 +152,36 @@ def test_only_new_programs_arrive_beside_the_former_task(tmp_path):
     assert read(data) == ONE | WRITES
 
 
+def test_a_file_that_has_become_a_program_is_executable_before_the_container_is_created(tmp_path):
+    data, second = used(tmp_path), dict(ONE)
+    (write(tmp_path / f"image-{id(second)}", second) / "conf").chmod(0o755)
+    update(data, second, mode=Mode.ADD_PROGRAMS)
+    assert [os.access(data / name, os.X_OK) for name in ("conf", "same")] == [True, False]
+    assert read(data) == ONE | WRITES
+
+
+def test_the_file_beneath_a_mount_goes_with_it_unless_it_is_written(tmp_path):
+    data = write(used(tmp_path), {"flag": "", "new/file": "", "lock": "", "later": ""})
+    update(data, ONE, mount_points=["flag", "new/file", "code/upload", "later"])
+    assert (data / "flag").exists()
+    update(write(data, {"later": "mine"}), TWO)
+    assert (read(data), read(data / ASIDE)) == (MERGED | {"lock": "", "later": "mine"}, {"both": "my own"})
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize(("kind", "owner"), [(refresh.SHIPPED_FOLDER, 7), ("image ", 0)])
+def test_the_directories_that_the_runtime_makes_in_shipped_files_are_the_users(tmp_path, kind, owner):
+    content = write(tmp_path / "shipped", {"work/main": "1"})
+    for path in (content, content / "work"):
+        os.chown(path, 7, 7)
+    data, made = used(tmp_path), ("work", "above", "above/mounted")
+    for name in (*made, "other"):
+        (data / name).mkdir()
+    with Closing(os.open(content, os.O_RDONLY)) as opened, chdir(data):
+        refresh.refresh(Mode.REPLACE, opened, kind + "2", "", ["above/mounted"])
+    assert [(data / name).stat().st_uid for name in (*made, "other")] == [owner, owner, owner, 0]
+
+
 @pytest.mark.parametrize("text", ["", "[]", '["", "", {"a": 1}, {}]', '["", "", [], {}]', '["", "", {}, 1]'])
 def test_a_damaged_list_deletes_nothing(tmp_path, text):
     ((data := used(tmp_path)) / LIST).write_text(text)
