@@ -33,10 +33,13 @@ class KeptVolumes:
         self._files, self._images = parts.files, parts.images
         self._status = status
 
-    async def take_over(self, prepared: PreparedTask | None) -> None:
-        """Fill and update the volumes, and report them. No predecessor may run. Raises ContainerError, OSError."""
+    async def take_over(self, prepared: PreparedTask | None) -> bool:
+        """Fill and update the volumes, and report them. No predecessor may run. Raises ContainerError, OSError.
+
+        Returns whether the container must be created again, because it has entered a directory of the former version.
+        """
         if prepared is None or not prepared.kept_volumes or self._status.current.container.kept_volumes:
-            return
+            return False
         task = self._task()
         left = task.inherited_volumes
         for path, directory in prepared.kept_volumes.items():
@@ -50,6 +53,7 @@ class KeptVolumes:
             if is_updated and (aside := await self._files.update_image_files(task, prepared.image_id, path, directory)):
                 self._status.observe_replaced_files(path, aside)
         await self._check(dict(prepared.kept_volumes), prepared.image_id)
+        return bool(left.directories) and await asyncio.to_thread(self._files.has_stale_working_directory, task.id)
 
     @asynccontextmanager
     async def following(self, prepared: PreparedTask | None) -> AsyncIterator[None]:

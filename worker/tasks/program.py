@@ -55,6 +55,11 @@ class Program:
             task, self._parts, steps_of(task), restarts_in_place=restarts_in_place, kept_volumes=kept
         )
 
+    async def create_again(self, task: Task, status: TaskStatus) -> None:
+        """Replace a container that has not been launched. Raises the errors of `prepare_with_steps`."""
+        await self._parts.containers.remove(self._id)
+        await self.prepare(task, status)
+
     async def run_steps(self) -> None:
         """Run the `pre_start` steps, at most once. Raises HookFailed."""
         steps, self._steps = self._steps, []

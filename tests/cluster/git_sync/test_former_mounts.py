@@ -57,6 +57,13 @@ configs: {own: {file: etc/config}}
         deploy("4", ["app/lib"], text)
     assert run("cat app/lib/main; test ! -e app/flag") == "4"
 
+    # A commit changes the link that is the working directory.
+    for folder in ("conf", "lib"):
+        (tmp_path / "app/current").unlink(missing_ok=True)
+        (tmp_path / "app/current").symlink_to(folder)
+        deploy("5", ["app/lib"], "    working_dir: /app/current\n" + rest)
+        assert run("readlink /proc/1/cwd") == f"/app/{folder}"
+
     # An unwritten VOLUME follows its image. A written one stays as it is.
     for tag, lines in {
         "2": "RUN mkdir -p /a/old /b/old",

@@ -4,6 +4,7 @@ A `directory` or `volume` is a value of `ContainerStatus.kept_volumes`. The task
 """
 
 import json
+import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from flota.specs.volumes.kept_files import NAMED
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime.container import BadContainer, ContainerError
+from flota.worker.runtime.execution.monitor import Record
 from flota.worker.runtime.filesystem import rootfs_paths
 from flota.worker.runtime.filesystem.directories import Directories
 from flota.worker.runtime.filesystem.mounts import Mounter, delete, unmount_below
@@ -213,6 +215,16 @@ class KeptFiles:
         image_id = " ".join([image_id, *sorted(set(below) - {LIST_FOLDER})])
         if (listing.image_id, listing.settings) != (version := (image_id, implicit.settings_of(task))):
             await implicit.refresh(mode, content, data, version, below, users)
+
+    def has_stale_working_directory(self, container_id: str) -> bool:
+        """Whether a created container has entered another directory than its path now leads to. Blocks."""
+        paths = self._directories.paths(container_id)
+        with suppress(OSError):
+            if (record := Record.read(paths.bundle)) is not None:
+                process, path = Path(f"/proc/{record.pid}"), json.loads(paths.config.read_bytes())["process"]["cwd"]
+                entered, wanted = (process / "cwd").stat(), rootfs_paths.resolve(process / "root", path)
+                return not (lexists(wanted) and os.path.samestat(entered, wanted.stat()))
+        return False
 
     async def remove_if_unwritten(self, volume: str) -> None:
         """Delete an implicit volume that no container uses, if it has only the files of an image."""
