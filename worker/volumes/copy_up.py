@@ -1,6 +1,6 @@
 """Copies an image's directory into a new volume. It is a separate program that chroots into the volume.
 
-    python -m flota.worker.volumes.copy_up [--merge] CONTENT TOKEN VOLUME [USER-NAMESPACE]
+    python -m flota.worker.volumes.copy_up [--merge] [--keep-owners] CONTENT TOKEN VOLUME [USER-NAMESPACE]
 
 Owners, modes, extended attributes, times, hard links and holes are kept. Other containers may already use the volume.
 Their symlinks cannot escape the chroot, and their files are not overwritten.
@@ -9,6 +9,7 @@ The copy is made in a temporary directory inside the volume, which is renamed wh
 moved to the volume's root. Both names of that directory contain TOKEN, and nothing outside it is ever deleted.
 
 With --merge, the volume need not be empty: a container that has yet to start has made its mount points there.
+With --keep-owners too, root takes no directory back from another user, to whom an entrypoint may have given it once.
 """
 
 import errno
@@ -45,7 +46,7 @@ def _is_mount_point(entry: os.DirEntry[str]) -> bool:
     return entry.name == LIST_FOLDER and entry.is_dir(follow_symlinks=False) and not os.listdir(entry)
 
 
-def fill(content: int, token: str, *, merges: bool = False) -> None:
+def fill(content: int, token: str, *, merges: bool = False, keeps_owners: bool = False) -> None:
     """Fill the root directory if it is empty, or finish the attempt with the same token. Raises OSError."""
     partial, whole = f"/{_PREFIX}{token}.partial", f"/{_PREFIX}{token}"
     if _exists(partial):
@@ -60,12 +61,16 @@ def fill(content: int, token: str, *, merges: bool = False) -> None:
             os.chdir("/")
             if not merges and has_data("/"):
                 return
-            copy_attributes(content, "/")
+            if not (keeps_owners and _is_given_away(content, "/")):
+                copy_attributes(content, "/")
             os.rename(partial, whole)
         finally:
             shutil.rmtree(partial, ignore_errors=True)
     for name in os.listdir(whole):
-        (_merge if merges else _move)(f"{whole}/{name}", f"/{name}")
+        if merges:
+            _merge(f"{whole}/{name}", f"/{name}", keeps_owners)
+        else:
+            _move(f"{whole}/{name}", f"/{name}")
     shutil.rmtree(whole)
     set_time("/", os.fstat(content).st_mtime_ns)
 
@@ -91,15 +96,20 @@ def _move(source: str, target: str) -> None:
             os.rename(source, target)
 
 
-def _merge(source: str, target: str) -> None:
+def _is_given_away(original: int, directory: int | str) -> bool:
+    return os.stat(original).st_uid == 0 != os.stat(directory).st_uid
+
+
+def _merge(source: str, target: str, keeps_owners: bool) -> None:
     """Like `_move`, but fill a directory that exists. Replacing it would detach the mounts on it and below it."""
     if not (_exists(target) and all(stat.S_ISDIR(os.lstat(path).st_mode) for path in (source, target))):
         _move(source, target)
         return
     for name in os.listdir(source):
-        _merge(f"{source}/{name}", f"{target}/{name}")
+        _merge(f"{source}/{name}", f"{target}/{name}", keeps_owners)
     with Closing(os.open(source, _DIRECTORY)) as original, Closing(os.open(target, _DIRECTORY)) as directory:
-        copy_attributes(original, directory)
+        if not (keeps_owners and _is_given_away(original, directory)):
+            copy_attributes(original, directory)
 
 
 def _copy_tree(content: int) -> None:
@@ -175,13 +185,13 @@ def _copy_part(source: int, target: int, offset: int, size: int) -> None:
 
 
 if __name__ == "__main__":
-    has_flag = sys.argv[1] == "--merge"
-    arguments = sys.argv[1 + has_flag :]
+    flags = {"--merge", "--keep-owners"} & set(sys.argv[1:3])
+    arguments = sys.argv[1 + len(flags) :]
     try:
         opened = os.open(arguments[0], _DIRECTORY)
         os.umask(0)
         enter(*arguments[2:])
-        fill(opened, arguments[1], merges=has_flag)
+        fill(opened, arguments[1], merges="--merge" in flags, keeps_owners="--keep-owners" in flags)
     except OSError as failure:
         print(failure, file=sys.stderr)
         sys.exit(1)

@@ -64,13 +64,13 @@ configs: {own: {file: etc/config}}
         deploy("5", ["app/lib"], "    working_dir: /app/current\n" + rest)
         assert run("readlink /proc/1/cwd") == f"/app/{folder}"
 
-    # An unwritten VOLUME follows its image. A written one stays as it is.
+    # An unwritten VOLUME follows its image. A written one stays as it is, and so does an entrypoint's owner.
     for tag, lines in {
-        "2": "RUN mkdir -p /a/old /b/old",
-        "3": "RUN mkdir -p /a/new /b/new && chown 1000 /a /b",
+        "2": "RUN mkdir -p /a/old /b/old /c",
+        "3": "RUN mkdir -p /a/new /b/new /c && chown 1000 /a /b",
     }.items():
-        (tmp_path / "Dockerfile").write_text(f"FROM busybox\n{lines}\nVOLUME /a /b\n")
+        (tmp_path / "Dockerfile").write_text(f"FROM busybox\n{lines}\nVOLUME /a /b /c\n")
         m1.flota("image", "build", "--network", "none", "-t", f"web:{tag}", str(tmp_path))
         m1.flota("service", "update", "--image", f"web:{tag}", "shop_web")
-        m1.flota("exec", "--user", "0", "shop_web", "sh", "-c", "echo row >/b/rows")
-    assert run("stat -c %u a b; ls -d [ab]/new") == "1000 0 a/new"
+        m1.flota("exec", "--user", "0", "shop_web", "sh", "-c", "echo row >/b/rows; mkdir /c/once && chown 7 /c; :")
+    assert run("stat -c %u a b c; ls -d [ab]/new") == "1000 0 7 a/new"

@@ -204,7 +204,7 @@ class KeptFiles:
                 is_new_image = mode is Mode.REPLACE and task.inherited_volumes.image_id not in ("", image_id)
                 if is_new_image and not await in_thread(implicit.has_writes, data):
                     # An unwritten volume gets the directories and owners that a new one would have.
-                    await copy_up(content, data, users, merges=True)
+                    await copy_up(content, data, users, merges=True, keeps_owners=True)
                 return
             if not await in_thread(is_dir, content):
                 # The image lacks the path, and the container's mount point is in a mount above it.

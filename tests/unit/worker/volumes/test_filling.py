@@ -54,6 +54,21 @@ def test_only_a_merge_fills_a_volume_around_its_mount_points(image, data, merges
 
 
 @pytest.mark.needs("root")
+@pytest.mark.parametrize(
+    ("keeps_owners", "present", "of_image", "owner"),
+    [(True, 7, 0, 7), (True, 0, 8, 8), (True, 7, 8, 8), (False, 7, 0, 0)],
+)
+def test_a_new_image_takes_no_directory_back_for_root(image, data, keeps_owners, present, of_image, owner):
+    (data / "inner").mkdir()
+    for name in (".", "inner"):
+        os.chown(data / name, present, present)
+        os.chown(image / name, of_image, of_image)
+    fill(image, data, merges=True, keeps_owners=keeps_owners)
+    assert [(data / name).stat().st_uid for name in (".", "inner")] == [owner, owner]
+    assert (data / "inner/conf").exists()
+
+
+@pytest.mark.needs("root")
 @pytest.mark.parametrize("call", ["os.pwrite", "os.rename", "os.listdir", "shutil.rmtree"])
 def test_an_interrupted_fill_is_completed(image, data, monkeypatch, call):
     def fail(*arguments, **options):
