@@ -305,7 +305,7 @@ def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points
         )
     for path in gone:
         if _present(path) in old.files[path].replaceable:
-            _remove(path, lambda folder: folder in found or not is_free(folder))
+            _remove(path, lambda folder: folder in found or folder not in old.attributes or not is_free(folder))
     put = _overwrite if image_id.startswith(SHIPPED_FILE) else _put
     for path in stale:
         put(path, content, known[path], new[path].digests[0])

@@ -168,6 +168,14 @@ def test_the_file_beneath_a_mount_goes_with_it_unless_it_is_written(tmp_path):
     assert (read(data), read(data / ASIDE)) == (MERGED | {"lock": "", "later": "mine"}, {"both": "my own"})
 
 
+def test_a_directory_of_the_task_outlasts_a_mount_in_it(tmp_path):
+    data = write(used(tmp_path), {"uploads/.htaccess": ""})
+    update(data, TWO, mount_points=["uploads/.htaccess"])
+    update(data, ONE)
+    assert not os.listdir(data / "uploads")
+    assert not (data / "new").exists()
+
+
 @pytest.mark.needs("root")
 @pytest.mark.parametrize(("kind", "owner"), [(refresh.SHIPPED_FOLDER, 7), ("image ", 0)])
 def test_the_directories_that_the_runtime_makes_in_shipped_files_are_the_users(tmp_path, kind, owner):
