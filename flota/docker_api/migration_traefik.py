@@ -20,6 +20,7 @@ _RULES = frozenset({"http.middlewares", "http.tls.options"})
 _OPTION = re.compile(
     r"entrypoints\.([^.]+)\.(address|asdefault|http\.middlewares|http\.tls\.options)(?:\[\d+\])?", re.IGNORECASE
 )
+_FOLDER = PurePosixPath("/etc/traefik")
 _STATIC_FILES = ("traefik.toml", "traefik.yaml", "traefik.yml")
 _EXPOSING = re.compile(r"providers\.(docker|swarm)\.exposedbydefault")
 _CREATE = f"flota config create --label {PURPOSE}={MIDDLEWARES}"
@@ -49,7 +50,9 @@ class Traefik:
                 options[option] = f"{options[option]},{value}" if option in _RULES & options.keys() else value
         settings = [(key.lower(), value) for spec in specs for key, value in _settings(_container(spec))]
         providers = {key.split(".")[1] for key, _ in settings if key.startswith("providers.")}
-        if providers and not entry_points:
+        mounts = (mount for spec in specs for mount in _container(spec).get("Mounts") or ())
+        may_have_file = any(PurePosixPath(mount.get("Target") or "") == _FOLDER for mount in mounts)
+        if providers and not entry_points and not may_have_file:
             # Traefik's default.
             entry_points = {"http": {"address": ":80"}}
         # Before version 3, the provider docker also read the labels of services.
@@ -105,7 +108,7 @@ def _has_static_file(container: Json) -> bool:
     paths = [PurePosixPath("/", (one.get("File") or {}).get("Name") or "") for one in files]
     paths += [PurePosixPath(mount.get("Target") or "") for mount in container.get("Mounts") or ()]
     variables = dict(line.partition("=")[::2] for line in container.get("Env") or ())
-    searched = ("/etc/traefik", variables.get("XDG_CONFIG_HOME", "/"), container.get("Dir") or "/")
+    searched = (_FOLDER, variables.get("XDG_CONFIG_HOME", "/"), container.get("Dir") or "/")
     folders = set(map(PurePosixPath, searched))
     is_named = any(key.lower() == "configfile" for key, _ in _flags(container))
     return is_named or any(

@@ -106,6 +106,8 @@ WEB = "--entrypoints.web.address=:80"
         ({"Args": [WEB], "Configs": [{"File": {"Name": "traefik.toml"}}]}, "web", "Docker does not show them"),
         ({"Args": [WEB], "Mounts": [{"Target": "/etc/traefik/dynamic/traefik.yml"}]}, "web", ""),
         ({"Args": ["--providers.swarm"]}, "", ""),
+        ({"Args": ["--providers.swarm"], "Mounts": [{"Target": "/etc/traefik/"}]}, "", "Docker does not show them"),
+        ({"Args": ["--providers.swarm"], "Mounts": [{"Target": "/etc/traefik/dynamic"}]}, "", ""),
         ({"Args": ["--log.level=DEBUG"]}, "", "Docker does not show them"),
         ({"Args": [WEB], "Env": ["TRAEFIK_ENTRYPOINTS_WEB_HTTP_MIDDLEWARES=a"]}, "web", ""),
         ({"Args": ["--entrypoints.web.asDefault", "--entrypoints.admin.http.middlewares=a"]}, "", '"asdefault"'),
