@@ -41,7 +41,8 @@ list left
 KEPT, GONE, REPLACED = "kept", "gone", "replaced"
 EMPTIED, RESTORED = {"upload": (KEPT, GONE)}, dict.fromkeys(("edited", "filled"), (KEPT, REPLACED))
 NEW_TASKS = RESTART, IMAGE, FILE, VARIABLE
-OF_IMAGE, OF_REPLICAS = "a new image has other files in a `VOLUME`", "one of several replicas is replaced"
+OF_IMAGE = "a new image has other files in a `VOLUME`"
+OF_REPLICAS = "one of several replicas is replaced, or a job runs again"
 # The first cell of a row of the manual; services and paths; events; what Compose and flota do to each file.
 DIFFERENCES = [
     (OF_IMAGE, ["one /app"], [IMAGE], dict.fromkeys(("code", "edited"), (KEPT, REPLACED))),
