@@ -118,6 +118,11 @@ def is_running(task: Task) -> bool:
     return TaskState.TASK_STATE_STARTING <= task.status.state <= TaskState.TASK_STATE_RUNNING
 
 
+def has_run(task: Task) -> bool:
+    """Whether the task's program is known to have been started."""
+    return task.status.state == TaskState.TASK_STATE_RUNNING or bool(task.status.container.container_id)
+
+
 def is_sent_as_set_aside(task: Task) -> bool:
     """For a worker: whether the managers presume the task lost, so that a replacement may be running."""
     return task.HasField("set_aside") and not task.set_aside.only_asks

@@ -13,7 +13,7 @@ from flota.manager.access.permissions import check_stack, stack_of
 from flota.manager.access.task_rights import check_entry
 from flota.manager.control import maintenance
 from flota.manager.control.base import ControlBase
-from flota.manager.homes.placement.homes import follows_volumes, has_run, local_volumes, mounting
+from flota.manager.homes.placement.homes import follows_volumes, local_volumes, mounting
 from flota.manager.homes.placement.image_volumes import unshared_paths
 from flota.manager.nodecalls.task_lookup import resolver_of, running_task
 from flota.manager.operations.admission.admission import Stage, admit
@@ -35,7 +35,7 @@ from flota.specs.messages.error_reasons import Reason
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_templates import expand
-from flota.specs.task_states import DEBUG_SLOTS, REPLICAS, RUN_SLOTS, is_terminal, task_name
+from flota.specs.task_states import DEBUG_SLOTS, REPLICAS, RUN_SLOTS, has_run, is_terminal, task_name
 from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.image_volumes import mount_implicit
 from flota.specs.volumes.implicit import implicit_mounts

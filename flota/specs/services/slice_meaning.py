@@ -12,11 +12,11 @@ from flota.specs import features
 from flota.specs.services.service_tasks import place_of
 from flota.specs.services.task_templates import FindFile, example_task, expand, has_former_slice, templates_of
 from flota.specs.sort_keys import slot_order
-from flota.specs.task_states import is_replica
+from flota.specs.task_states import has_run, is_replica
 from flota.templates import Template, TemplateError
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreSnapshot
-from flota.v1.types_pb2 import Mount, TaskState
+from flota.v1.types_pb2 import Mount
 
 # `slice X A B` has the same result in all releases.
 _UNAMBIGUOUS_ARGUMENTS = 3
@@ -47,7 +47,7 @@ def of_stored(
     cluster: Cluster | None,
 ) -> Mapping[str, bool]:
     """Return `slice_ends` for a service that an earlier release stored."""
-    replicas = sorted(filter(is_replica, tasks), key=lambda task: (_has_run(task), slot_order(task)))
+    replicas = sorted(filter(is_replica, tasks), key=lambda task: (has_run(task), slot_order(task)))
     if not replicas:
         return of_new(service, homes, default=not features.supports(cluster, features.GO_SLICES))
     by_place = {str(place_of(task)): _of_task(task, find_node(task.node_id)) for task in replicas}
@@ -59,10 +59,6 @@ def of_new(service: Service, homes: Iterable[VolumeHome], *, default: bool = Fal
     """Return `slice_ends` for a service without tasks. It finds the volumes that a service of its name has written."""
     written = {home.name for home in homes if service.spec.annotations.name in home.writers}
     return {"": _by_volumes(example_task(service, 1), None, written, default)}
-
-
-def _has_run(task: Task) -> bool:
-    return task.status.state == TaskState.TASK_STATE_RUNNING or bool(task.status.container.container_id)
 
 
 def _of_task(task: Task, node: Node | None) -> bool:

@@ -18,6 +18,7 @@ from flota.specs.rollout.lifecycle import is_down, runs_or_will_run
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
 from flota.specs.syntax.pairs import join_fields
+from flota.specs.task_states import has_run
 from flota.specs.volumes import failover
 from flota.specs.volumes.claims import all_mounts
 from flota.specs.volumes.failover import may_leave
@@ -198,7 +199,7 @@ def split_volumes(view: View, service: Service) -> Findings:
         holders, home = forecast.nodes_with_files(volume, store), homes.own_home(volume, name, store)
         holders = [node for node in holders if home is None or node.id == home.node_id]
         tasks = homes.mounting_in(volume, service, store)
-        ids = {task.node_id for task in tasks if runs_or_will_run(task) and homes.has_run(task)}
+        ids = {task.node_id for task in tasks if runs_or_will_run(task) and has_run(task)}
         others = list(filter(None, map(store.nodes.get, ids - {node.id for node in holders})))
         if holders and others:
             text = (

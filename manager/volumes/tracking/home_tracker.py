@@ -18,7 +18,7 @@ from flota.manager.loops.watch_loop import RETRY_DELAY, WatchLoop
 from flota.manager.store import Event, ReadTables, Store, StoreError, Transaction
 from flota.rpc.errors import FlotaError
 from flota.specs.services.replicas import max_replicas
-from flota.specs.task_states import is_terminal
+from flota.specs.task_states import has_run, is_terminal
 from flota.specs.volumes.claims import all_mounts
 from flota.specs.volumes.writers import is_only_writer, written_alone
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
@@ -31,7 +31,7 @@ _log = structlog.get_logger("homes")
 def follow_writer(tx: Transaction, task_id: str) -> None:
     """Set the homes of the task's volumes to its node, if it is the last task that ran with them."""
     task = tx.tasks.get(task_id)
-    if task is None or not homes.has_run(task) or task.desired_state == TaskState.TASK_STATE_REMOVE:
+    if task is None or not has_run(task) or task.desired_state == TaskState.TASK_STATE_REMOVE:
         return
     service, node = tx.services.get(task.service_id), tx.nodes.get(task.node_id)
     if service is None or node is None:
@@ -112,8 +112,8 @@ def _used_in_epoch(home: VolumeHome, tables: ReadTables) -> int:
     ):
         return home.used_in_epoch
     tasks = (task for writer in writers for task in homes.mounting_in(home.name, writer, tables))
-    has_run = any(task.node_id == home.node_id and homes.has_run(task) for task in tasks)
-    return home.epoch if has_run else home.used_in_epoch
+    ran_on_home = any(task.node_id == home.node_id and has_run(task) for task in tasks)
+    return home.epoch if ran_on_home else home.used_in_epoch
 
 
 def _joined_again(home: VolumeHome, tables: ReadTables) -> Node | None:
@@ -194,7 +194,7 @@ class Homes(WatchLoop):
         self._tasks[task.id] = None
         if (service := self._store.services.get(task.service_id)) is not None:
             self._touch_replicas(service)
-        if homes.has_run(task):
+        if has_run(task):
             node_homes = self._store.volume_homes.by("node", task.node_id)
             self._homes |= {home.id: None for home in node_homes if home.used_in_epoch != home.epoch}
         if removed or not _is_live(task):

@@ -1,6 +1,8 @@
 """The way back to a real Docker after the project has changed. tests/unit/admin/take_over has the decisions."""
 
 import re
+import shlex
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -8,7 +10,7 @@ import pytest
 
 from flota.admin.provisioning.facts import parse
 from flota.admin.provisioning.ssh import script_text
-from flota.lab import Lab
+from flota.lab import Lab, machine
 from tests.cluster.stacks.docker_host import DockerHost
 from tests.cluster.waiting import wait_until
 
@@ -105,3 +107,49 @@ def test_every_way_back_ends_on_the_present_data(make_lab: Callable[..., Lab], t
     sh(refusal("flota stack deploy shop").rpartition("first run there: ")[2].strip())
     sh("flota stack deploy shop")
     check_serves("three")
+
+
+BOUND = """
+services:
+  app:
+    image: busybox
+    command: httpd -f -p 8000 -h /data
+    stop_signal: SIGKILL
+    ports: ["8080:8000"]
+    volumes: ["./data:/data"]
+    deploy: {update_config: {monitor: 1s}}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.needs("docker", "runc", "compose-newest")
+@pytest.mark.timeout(300)
+def test_docker_gets_what_a_stopped_service_has_written_on_another_node(make_lab, tmp_path):
+    lab = make_lab(managers=1, workers=1)
+    host, worker, data = DockerHost(lab, tmp_path, with_database=False), lab.nodes["w1"], tmp_path / "shop/data"
+    data.mkdir(parents=True)
+    (data / "rows").write_text("one\n")
+    (tmp_path / "shop/compose.yml").write_text(BOUND)
+    host.sh(f"flota image save busybox | docker load && docker compose up -d --pull never && {TAKE_OVER}", "shop")
+
+    # A service that has only run here is handed back, even if it is stopped.
+    host.sh(f"flota service stop shop_app && {HAND_BACK} && {TAKE_OVER}", "shop")
+
+    (tmp_path / "of-worker").mkdir()
+    own_folder = ["mount", "--bind", str(tmp_path / "of-worker"), str(data)]
+    subprocess.run(machine.entering(worker.pid, own_folder), check=True)
+    (tmp_path / "shop/compose.yml").write_text(
+        BOUND.replace("{update", "{placement: {constraints: [node.hostname==w1]}, update")
+    )
+    host.sh("flota stack deploy shop", "shop", 60)
+    host.sh("flota exec shop_app sh -c 'echo two >/data/rows' && flota service stop shop_app")
+    refused = host.run(HAND_BACK, "shop")
+    assert (refused.returncode, f"{data} from node w1" in refused.stderr) == (1, True), refused
+
+    # In place of ssh, rsync's shell shows it the worker's folder. The shell gets -l, the user and the host first.
+    shell = tmp_path / "to-worker"
+    shell.write_text(f'#!/usr/bin/env -S unshare --mount sh\nshift 3\n{shlex.join(own_folder)} && exec "$@"\n')
+    shell.chmod(0o755)
+    host.sh(refused.stderr.rpartition("present files: ")[2].strip(), "shop", variables={"RSYNC_RSH": str(shell)})
+    get = f"busybox wget -Y off -qO- http://{host.node.address}:8080/rows"
+    wait_until(lambda: host.run(get).stdout == "two\n", "Docker serves the worker's rows")

@@ -1,7 +1,7 @@
 """Finds the bind mounts whose files on another node may be newer than those that Docker would start on.
 
 The same path may be shared storage. A path passes if no file differs, and if either all were compared or it is on a
-network file system.
+network file system. Only a running task can read the other node's files.
 """
 
 import asyncio
@@ -14,7 +14,8 @@ from pathlib import Path
 from flota.admin.take_over.hand_back.facts import Facts, RemoteBind
 from flota.base.files import path_checks
 from flota.base.files.file_systems import is_on_network
-from flota.specs.task_states import is_wanted
+from flota.specs.sort_keys import slot_order
+from flota.specs.task_states import has_run, is_wanted
 from flota.specs.volumes.claims import claims_of
 from flota.terminal.session import Session
 from flota.terminal.streams.copying import archive_head
@@ -28,8 +29,7 @@ _READ_SECONDS = 10.0
 
 async def find_remote_binds(session: Session, facts: Facts) -> list[RemoteBind]:
     """Compare each path that the stack writes only on other nodes."""
-    running = [task for task in facts.tasks if task.status.state == TaskState.TASK_STATE_RUNNING]
-    writers = [(task, mount) for task in running for mount in claims_of(task).binds.written.mounts]
+    writers = _last_writers(facts)
     local = {mount.source for task, mount in writers if task.node_id == facts.node_id}
     remote = {mount.source: (task, mount) for task, mount in writers if mount.source not in local}
     nodes = {node.id: node for node in facts.nodes}
@@ -41,10 +41,25 @@ async def find_remote_binds(session: Session, facts: Facts) -> list[RemoteBind]:
         # On shared storage, a program may have removed a file since the first reading.
         if lasting := first and first & (await _newer_files(session, task, mount))[0]:
             found.append(RemoteBind(path, nodes[task.node_id], min(lasting)))
-        elif not is_complete and is_wanted(task) and not await asyncio.to_thread(_is_share, path):
+        # The remedy removes Docker's containers and stops the writers before it copies. Its hand-back starts nothing.
+        elif not is_complete and (facts.own or is_wanted(task)) and not await asyncio.to_thread(_is_share, path):
             is_file = await asyncio.to_thread(path_checks.is_file, path)
             found.append(RemoteBind(path, nodes[task.node_id], path if is_file else "", is_compared=False))
     return found
+
+
+def _last_writers(facts: Facts) -> list[tuple[Task, Mount]]:
+    """Return each bind source's running writers, or else the last task of each slot that has written to it."""
+    tasks = sorted(filter(has_run, facts.tasks), key=slot_order)
+    last = {(task.service_id, task.slot or task.node_id): task for task in tasks}
+    writers = [(task, mount) for task in last.values() for mount in claims_of(task).binds.written.mounts]
+    in_use = {mount.source for task, mount in writers if task.status.state == TaskState.TASK_STATE_RUNNING}
+    mounted = {mount.source for spec in facts.own_specs for mount in claims_of(spec).binds.written.mounts}
+    return [
+        (task, mount)
+        for task, mount in writers
+        if task.status.state == TaskState.TASK_STATE_RUNNING or mount.source in mounted - in_use
+    ]
 
 
 def _is_share(path: str) -> bool:

@@ -13,8 +13,10 @@ import pytest
 from flota.admin.take_over.hand_back import bind_comparison, remote_binds
 from flota.admin.take_over.hand_back.bind_comparison import newer_files
 from flota.admin.take_over.hand_back.facts import Facts
-from flota.v1.objects_pb2 import Node, Task
+from flota.specs.access.ownership import STACK
+from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.tasks_pb2 import CopyResponse
+from flota.v1.types_pb2 import TaskState
 
 
 def archive_of(path):
@@ -95,3 +97,36 @@ async def test_files_that_were_not_compared_may_be_newer(
     facts.remote_binds = await bind_comparison.find_remote_binds(session_serving(there, ending), facts)
     assert ["could not compare" in text for text in remote_binds.conflicts(facts)] == [True] * is_refused
     assert all(line.endswith(f"{here}/") for line in remote_binds.copy_commands(facts) if line.startswith("rsync"))
+
+
+@pytest.mark.parametrize(
+    ("history", "has_containers", "is_mounted", "is_refused"),
+    [
+        ("w1", True, True, True),
+        ("m1 w1", True, True, True),
+        # The last writer ran here, or nothing has started on the other node.
+        ("w1 m1", True, True, False),
+        ("m1 w1-rejected", True, True, False),
+        # Each node of a global service has its own files.
+        ("m1-global w1-global", True, True, False),
+        ("w1", True, False, False),
+        # The remedy has removed Docker's containers.
+        ("w1", False, True, False),
+    ],
+)
+async def test_a_stopped_writer_may_have_left_newer_files(folders, history, has_containers, is_mounted, is_refused):
+    there, here = folders
+    service = Service(spec={"annotations": {"name": "shop_app", "labels": {STACK: "shop"}}})
+    service.spec.task.container.mounts.add(type="TYPE_BIND", source=str(here), target="/data")
+    tasks = []
+    for index, (node, _, kind) in enumerate(word.partition("-") for word in history.split()):
+        task = Task(node_id=node, slot=int(kind != "global"), spec=service.spec.task, meta={"created_index": index})
+        task.desired_state = task.status.state = TaskState.TASK_STATE_SHUTDOWN
+        task.status.container.container_id = "" if kind == "rejected" else "1"
+        tasks.append(task)
+    if not is_mounted:
+        del service.spec.task.container.mounts[:]
+    facts = Facts("shop", Mock(), [Mock(project="shop")] * has_containers, services=[service], node_id="m1")
+    facts.tasks, facts.nodes = tasks[::-1], [Node(id="w1")]
+    found = await bind_comparison.find_remote_binds(session_serving(there, TimeoutError()), facts)
+    assert [bind.path for bind in found] == [str(here)] * is_refused
