@@ -94,9 +94,11 @@ async def refresh(
     version: tuple[str, str],
     mount_points: Sequence[str],
     users: UserNamespace | None,
+    created: int = 0,
 ) -> None:
     """Run the program in refresh.py. `version` is the image's id and the settings. Raises ContainerError, OSError."""
-    command = [sys.executable, "-P", "-m", _REFRESH, mode, str(content), *version, json.dumps(mount_points), str(data)]
+    command = [sys.executable, "-P", "-m", _REFRESH, mode, str(content), *version, json.dumps(mount_points)]
+    command += [str(created), str(data)]
     if users is not None and (seen := users.inside(data)) != data:
         command[-1:] = [str(seen), str(users.path)]
     try:

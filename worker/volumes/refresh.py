@@ -1,6 +1,6 @@
 """Brings the image's files in an implicit volume up to date. It is a separate program that chroots into the volume.
 
-    python -m flota.worker.volumes.refresh MODE CONTENT IMAGE-ID SETTINGS MOUNT-POINTS VOLUME [USER-NAMESPACE]
+    python -m flota.worker.volumes.refresh MODE CONTENT IMAGE-ID SETTINGS MOUNT-POINTS CREATED VOLUME [USER-NAMESPACE]
 
 As with `git pull`, the files that a task has added stay. So do its changes to a file that is the same in the new image,
 unless SETTINGS has changed: an entrypoint may have filled in a variable or a secret. Before a changed file is replaced,
@@ -247,11 +247,14 @@ def _put(path: str, content: int, known: Sequence[str], wanted: str) -> None:
     os.rename(NEW, path)
 
 
-def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points: Sequence[str]) -> None:
+def refresh(
+    mode: Mode, content: int, image_id: str, settings: str, mount_points: Sequence[str], created: int = 0
+) -> None:
     """Update the working directory from the directory with the descriptor `content`. Raises OSError.
 
     A mount point is left alone, because replacing it would detach the new container's mount. The image's files that
-    it hides stay in the list, or they would count as written.
+    it hides stay in the list, or they would count as written. `created` is when the runtime began to create that
+    container, in nanoseconds.
     """
 
     def is_free(path: str) -> bool:
@@ -259,7 +262,7 @@ def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points
 
     old = read_listing(".")
     if mode is Mode.REPLACE:
-        old = old._replace(files=_empty_files(mount_points) | old.files)
+        old = old._replace(files=_empty_files(mount_points, created) | old.files)
         if image_id.startswith(SHIPPED_FOLDER):
             _give_made_directories(content, old, mount_points)
     found = {path: status for path, status in _walk(content) if mode is Mode.NOTE or is_free(path)}
@@ -317,12 +320,13 @@ def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points
         _finish(content, found, Listing(image_id, settings, new, attributes), old, stale)
 
 
-def _empty_files(mount_points: Sequence[str]) -> dict[str, Entry]:
+def _empty_files(mount_points: Sequence[str], created: int) -> dict[str, Entry]:
     """Return the files that the runtime has made as mount points. Like an image's, they go when their mount goes."""
     return {
         path: Entry([_digest(path, status)], 0, status.st_mtime_ns)
         for path in mount_points
         if (status := _status(path)) is not None and stat.S_ISREG(status.st_mode) and not status.st_size
+        if status.st_mtime_ns >= created
     }
 
 
@@ -372,9 +376,9 @@ if __name__ == "__main__":
     try:
         opened = os.open(sys.argv[2], _DIRECTORY)
         os.umask(0)
-        enter(*sys.argv[6:])
+        enter(*sys.argv[7:])
         os.chdir("/")
-        refresh(Mode(sys.argv[1]), opened, sys.argv[3], sys.argv[4], json.loads(sys.argv[5]))
+        refresh(Mode(sys.argv[1]), opened, sys.argv[3], sys.argv[4], json.loads(sys.argv[5]), int(sys.argv[6]))
     except OSError as failure:
         print(failure, file=sys.stderr)
         sys.exit(1)

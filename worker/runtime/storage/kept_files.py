@@ -214,7 +214,8 @@ class KeptFiles:
         # A refresh skips what these mounts hide, so another one is due when they change.
         image_id = " ".join([image_id, *sorted(set(below) - {LIST_FOLDER})])
         if (listing.image_id, listing.settings) != (version := (image_id, implicit.settings_of(task))):
-            await implicit.refresh(mode, content, data, version, below, users)
+            created = (await in_thread(paths.config.stat)).st_mtime_ns
+            await implicit.refresh(mode, content, data, version, below, users, created)
 
     def has_stale_working_directory(self, container_id: str) -> bool:
         """Whether a created container has entered another directory than its path now leads to. Blocks."""

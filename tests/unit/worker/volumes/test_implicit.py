@@ -45,12 +45,12 @@ def read(top):
     return {name: file.read_text() for name, file in found.items() if not name.startswith(".flota-")}
 
 
-def update(data, files, settings="", mode=Mode.REPLACE, mount_points=()):
+def update(data, files, settings="", mode=Mode.REPLACE, mount_points=(), created=0):
     content = data.parent / f"image-{id(files)}"
     if not content.exists():
         write(content, files)
     with Closing(os.open(content, os.O_RDONLY)) as opened, chdir(data):
-        refresh.refresh(mode, opened, content.name, settings, mount_points)
+        refresh.refresh(mode, opened, content.name, settings, mount_points, created)
 
 
 def used(top):
@@ -166,6 +166,14 @@ def test_the_file_beneath_a_mount_goes_with_it_unless_it_is_written(tmp_path):
     assert (data / "flag").exists()
     update(write(data, {"later": "mine"}), TWO)
     assert (read(data), read(data / ASIDE)) == (MERGED | {"lock": "", "later": "mine"}, {"both": "my own"})
+
+
+def test_an_empty_file_that_is_older_than_the_container_outlasts_a_mount_on_it(tmp_path):
+    data = write(used(tmp_path), {"own": "", "made": ""})
+    os.utime(data / "own", (1, 1))
+    update(data, ONE, mount_points=["own", "made"], created=(data / "made").stat().st_mtime_ns)
+    update(data, ONE)
+    assert [(data / name).exists() for name in ("own", "made")] == [True, False]
 
 
 def test_a_directory_of_the_task_outlasts_a_mount_in_it(tmp_path):
