@@ -9,7 +9,8 @@ The copy is made in a temporary directory inside the volume, which is renamed wh
 moved to the volume's root. Both names of that directory contain TOKEN, and nothing outside it is ever deleted.
 
 With --merge, the volume need not be empty: a container that has yet to start has made its mount points there.
-With --keep-owners too, root takes no directory back from another user, to whom an entrypoint may have given it once.
+With --keep-owners too, no directory is reset to the owner root or, with the same owner, to the mode 0755. Those are the
+defaults of an image, which an entrypoint may have changed once.
 """
 
 import errno
@@ -61,7 +62,7 @@ def fill(content: int, token: str, *, merges: bool = False, keeps_owners: bool =
             os.chdir("/")
             if not merges and has_data("/"):
                 return
-            if not (keeps_owners and _is_given_away(content, "/")):
+            if not (keeps_owners and _would_reset(content, "/")):
                 copy_attributes(content, "/")
             os.rename(partial, whole)
         finally:
@@ -96,8 +97,9 @@ def _move(source: str, target: str) -> None:
             os.rename(source, target)
 
 
-def _is_given_away(original: int, directory: int | str) -> bool:
-    return os.stat(original).st_uid == 0 != os.stat(directory).st_uid
+def _would_reset(original: int, directory: int | str) -> bool:
+    wanted = os.stat(original)
+    return stat.S_IMODE(wanted.st_mode) == 0o755 if wanted.st_uid == os.stat(directory).st_uid else not wanted.st_uid
 
 
 def _merge(source: str, target: str, keeps_owners: bool) -> None:
@@ -108,7 +110,7 @@ def _merge(source: str, target: str, keeps_owners: bool) -> None:
     for name in os.listdir(source):
         _merge(f"{source}/{name}", f"{target}/{name}", keeps_owners)
     with Closing(os.open(source, _DIRECTORY)) as original, Closing(os.open(target, _DIRECTORY)) as directory:
-        if not (keeps_owners and _is_given_away(original, directory)):
+        if not (keeps_owners and _would_reset(original, directory)):
             copy_attributes(original, directory)
 
 

@@ -53,9 +53,11 @@ configs: {own: {file: etc/config}}
     (tmp_path / "app/lib").mkdir()
     deploy("3", ["app/lib"], rest)
     inner = rest.replace('"./app:/app"', '"./app:/app", /app/lib').replace("/etc/config}", "/app/flag}")
+    inner = inner.replace("/app/flag}", "/app/flag}, {source: own, target: /app/lock}")
+    run("touch app/lock")
     for text in (inner, rest):
         deploy("4", ["app/lib"], text)
-    assert run("cat app/lib/main; test ! -e app/flag") == "4"
+    assert run("cat app/lib/main app/lock; test ! -e app/flag") == "4"
 
     # A commit changes the link that is the working directory.
     for folder in ("conf", "lib"):
@@ -64,13 +66,14 @@ configs: {own: {file: etc/config}}
         deploy("5", ["app/lib"], "    working_dir: /app/current\n" + rest)
         assert run("readlink /proc/1/cwd") == f"/app/{folder}"
 
-    # An unwritten VOLUME follows its image. A written one stays as it is, and so does an entrypoint's owner.
+    # An unwritten VOLUME follows its image. A written one stays as it is, and so do an entrypoint's owner and mode.
+    once = "mkdir /c/once /d/once && chown 7 /c && chmod 777 /d"
     for tag, lines in {
-        "2": "RUN mkdir -p /a/old /b/old /c",
-        "3": "RUN mkdir -p /a/new /b/new /c && chown 1000 /a /b",
+        "2": "RUN mkdir -p /a/old /b/old /c /d",
+        "3": "RUN mkdir -p /a/new /b/new /c /d && chown 1000 /a /b",
     }.items():
-        (tmp_path / "Dockerfile").write_text(f"FROM busybox\n{lines}\nVOLUME /a /b /c\n")
+        (tmp_path / "Dockerfile").write_text(f"FROM busybox\n{lines}\nVOLUME /a /b /c /d\n")
         m1.flota("image", "build", "--network", "none", "-t", f"web:{tag}", str(tmp_path))
         m1.flota("service", "update", "--image", f"web:{tag}", "shop_web")
-        m1.flota("exec", "--user", "0", "shop_web", "sh", "-c", "echo row >/b/rows; mkdir /c/once && chown 7 /c; :")
-    assert run("stat -c %u a b c; ls -d [ab]/new") == "1000 0 7 a/new"
+        m1.flota("exec", "--user", "0", "shop_web", "sh", "-c", f"echo row >/b/rows; {once}; :")
+    assert run("stat -c %u a b c; stat -c %a d; ls -d [ab]/new") == "1000 0 7 777 a/new"

@@ -69,6 +69,21 @@ def test_a_new_image_takes_no_directory_back_for_root(image, data, keeps_owners,
 
 
 @pytest.mark.needs("root")
+@pytest.mark.parametrize(
+    ("present", "of_image", "new_owner", "mode"),
+    [(0o777, 0o755, 0, 0o777), (0o700, 0o755, 0, 0o700), (0o755, 0o777, 0, 0o777), (0o777, 0o755, 8, 0o755)],
+)
+def test_a_new_image_resets_no_mode_to_the_default(image, data, present, of_image, new_owner, mode):
+    (data / "inner").mkdir()
+    for name in (".", "inner"):
+        (data / name).chmod(present)
+        (image / name).chmod(of_image)
+        os.chown(image / name, new_owner, new_owner)
+    fill(image, data, merges=True, keeps_owners=True)
+    assert [(data / name).stat().st_mode & 0o777 for name in (".", "inner")] == [mode, mode]
+
+
+@pytest.mark.needs("root")
 @pytest.mark.parametrize("call", ["os.pwrite", "os.rename", "os.listdir", "shutil.rmtree"])
 def test_an_interrupted_fill_is_completed(image, data, monkeypatch, call):
     def fail(*arguments, **options):
