@@ -113,7 +113,7 @@ class Container:
     options: HostOptions | None = None
     # Directories that anonymous volumes use instead of new ones, by the index of their mount.
     volume_data: Mapping[int, Path] = field(default_factory=dict)
-    # The ID of the container whose anonymous volumes this one uses; empty for its own.
+    # The ID of the container whose anonymous volumes and shipped files this one uses; empty for its own.
     volumes_from: str = ""
     image_id: str = ""
     # It is shared with the container's `pre_start` steps.

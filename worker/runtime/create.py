@@ -10,6 +10,7 @@ monitor it.
 import asyncio
 import copy
 import os
+import secrets
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -294,8 +295,15 @@ class Maker:
         layers, writes = container.mounted[mount.source], mount.image_writable and not mount.read_only
         path = mount_config.target(mount.target)
         is_seed = writes and container.image_volumes.kept.get(path, "").startswith(NAMED)
+        own = paths.state / ("seeds" if is_seed else "images") / str(number)
+        if writes and container.volumes_from and not is_seed:
+            of_task = paths.bundle.with_name(container.volumes_from) / "images" / str(number)
+            shared = of_task / ("part" if mount.image_subpath else "whole")
+            if not account.uid or (await in_thread(shared.stat)).st_uid == _on_host(account, users).uid:
+                return mount_config.directory(mount, str(shared), read_only=False)
+            # The step could not write to its task's copy. Its own one is saved with that (written_copies.py).
+            own = paths.state.with_name(container.volumes_from) / "images" / f"{number}-{secrets.token_hex(4)}"
         if writes:
-            own = paths.state / ("seeds" if is_seed else "images") / str(number)
             await self.mounter.call(
                 project_mounts.mount_writable, self.mounter, whole, layers, own, users, container.again
             )

@@ -8,7 +8,7 @@ import structlog
 
 from flota.base.background import cancel
 from flota.specs.task_states import is_canary, is_replica
-from flota.specs.volumes.image_volumes import ending_volumes, is_shipped, target_of
+from flota.specs.volumes.image_volumes import is_shipped, target_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.runtime.container import ContainerError
@@ -82,7 +82,7 @@ async def save_left_files(task: Task, status: TaskStatus, files: Files) -> dict[
     directories: dict[str, str] = {}
     for_named: set[str] = set()
     volumes = {}
-    if task.HasField("left_image_volumes") and ending_volumes(status.container):
+    if task.HasField("left_image_volumes"):
         with suppress(OSError):
             directories |= await asyncio.to_thread(files.left_in_image_volumes, task)
     for index in sorted(task.left_out_volumes):

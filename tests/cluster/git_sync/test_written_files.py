@@ -191,6 +191,52 @@ def test_no_command_job_or_rollback_drops_files(make_lab, tmp_path: Path) -> Non
     assert not shop.volumes("shop")
 
 
+def test_no_step_drops_files(make_lab, tmp_path: Path) -> None:
+    m1 = make_lab(1, 0).nodes["m1"]
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nRUN mkdir -m 777 /data && echo 1 >/data/seed\nVOLUME /data\n")
+    m1.flota("image", "build", "--network", "none", "-t", "web:1", str(tmp_path))
+    shop = Project(m1, tmp_path)
+    shop.write(**{"app/step": "cat /app/main", "app/other": "true"})
+    shop.text += '    pre_start: [{command: sh -e /app/step}, {command: sh -e /app/other, user: "7"}]\n'
+    assert "left at" not in shop.deploy("busybox:latest", "web:1")
+    assert not shop.volumes(".saved-")
+
+    # A step that runs once fails before the replica is stopped.
+    shop.run("touch /tmp/old")
+    shop.write(**{"app/step": "exit 3"})
+    assert "step 1 of pre_start failed" in shop.deploy(check=False)
+    shop.run("test -e /tmp/old")
+
+    shop.write(**{"app/step": "echo 2 | tee /app/built /data/log /shop.db", "app/other": "echo 7 >>/app/seed"})
+    said = shop.deploy()
+    assert [f"pre_start left at {path}" in said for path in ("/app", "/data", "/shop.db")] == [True] * 3, said
+    saved = {"built": "2", "log": "2", "shop.db": "2", "seed": "1 7"}
+    assert shop.files(".saved-") == saved
+
+    # The remedy of that warning.
+    assert "per_replica: true" in said
+    shop.text = STACK + "    pre_start: [{command: sh -e /app/step, per_replica: true}]\n"
+    assert "left at" not in shop.deploy("busybox:latest", "web:1")
+    assert (shop.run("cat /app/built /data/log /shop.db"), shop.files(".saved-")) == ("2 2 2", saved)
+
+
+def test_a_task_with_its_own_copy_sees_the_writes_of_its_steps(make_lab, tmp_path: Path) -> None:
+    m1 = make_lab(1, 0).nodes["m1"]
+    shop = Project(m1, tmp_path)
+    shop.text += """\
+    pre_start:
+      - {command: sh -c 'echo row | tee -a /app/built /shop.db', per_replica: true}
+      - {command: cp /app/built /app/copied, user: "0", per_replica: true}
+      - {command: sh -c 'echo 7 >/app/other', user: "7", per_replica: true}
+"""
+    shop.deploy("replicas: 1", "replicas: 2")
+    for slot in "12":
+        assert shop.run("touch /app/main; cat /app/built /app/copied /shop.db", f"shop_web.{slot}") == "row row 1 row"
+    m1.flota("service", "stop", "shop_web")
+    saved = {"built": "row", "copied": "row", "other": "7", "main": "1", "shop.db": "1 row"}
+    wait_until(lambda: shop.files(".saved-") == saved, "the steps' files", 30)
+
+
 @pytest.mark.needs("root")
 def test_the_writes_stay_in_a_user_namespace(make_lab, tmp_path: Path) -> None:
     (ids := tmp_path / "ids").write_text("containers:1000000:65536\n")
@@ -202,7 +248,9 @@ def test_the_writes_stay_in_a_user_namespace(make_lab, tmp_path: Path) -> None:
     write_archive(tmp_path / "busybox.tar")
     m1.flota("image", "load", "-i", str(tmp_path / "busybox.tar"))
     shop = Project(m1, tmp_path)
+    shop.text += "    pre_start: [{command: touch /app/step, per_replica: true}]\n"
     shop.deploy("replicas: 1", "replicas: 2")
+    shop.run("test -e /app/step")
     shop.deploy("replicas: 2", "replicas: 1")
     for version in "23":
         shop.run("echo photo >>/app/upload; echo row >>/shop.db")

@@ -112,6 +112,21 @@ async def test_a_release_command_creates_a_new_volume_beside_the_replica(world) 
     assert (web.replicas(), len({one.machine.id for one in world.runs(web.id)})) == ({"app:2": 1}, 1)
 
 
+@story(3)
+async def test_the_task_of_steps_gets_no_mount_for_whose_files_a_node_of_0_11_0_would_fail_it(world) -> None:
+    await set_swarm(world)
+    web = await running(world, 1)
+    replica, service = copy.deepcopy(world.tasks(web.id)[0]), copy.deepcopy(world.store.services.get(web.id))
+    replica.status.container.kept_volumes["/data"] = f"{replica.id}/volumes/0"
+    replica.status.container.held_volumes.append("/data")
+    service.spec.task.container.pre_start.add(command=["migrate"])
+    await world.store.update(lambda tx: (tx.update(replica), tx.update(service)))
+    await web.update(env_add=["A=1"])
+    await asyncio.sleep(5)
+    task = web.releases()[0].task
+    assert (task.runs_only_steps, task.HasField("left_image_volumes"), volumes_of(task)) == (True, True, ([], []))
+
+
 @pytest.mark.parametrize("holds_files", [True, False])
 @story(3)
 async def test_a_release_command_leaves_a_volume_empty_that_receives_the_replicas_files(world, holds_files) -> None:

@@ -8,7 +8,7 @@
                  network     /etc/hosts, hostname and resolv.conf, writable in the container: a small tmpfs
     STATE/tasks/ID/          log
                    upper, work   the overlay's writable layer
-                   images/N      the writable layers of image mounts
+                   images/N      the writable layers of image mounts; N-SUFFIX is that of a step with another user
                    volumes/N     anonymous volumes; they stay as long as the log
     STATE/skeleton           the layer below every image: mount points
 

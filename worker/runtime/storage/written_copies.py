@@ -3,6 +3,7 @@
 import os
 import stat
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from flota.base.background import in_thread
@@ -62,9 +63,12 @@ def _conflict(volumes: Volumes, name: str, *, replaces: bool) -> Conflict:
 
 def _set_apart(mount: Mount, number: int, paths: ContainerPaths) -> None:
     """Take the written files out of the container's layer. That is a rename, which also works on a full disk."""
-    place = paths.state / "images" / str(number)
-    if is_dir(place / "upper") and _drop_unwritten(place / "upper", creation := _creation(place, paths)):
-        _mounted_part(place / "upper", mount).rename(paths.state / f"{UNSAVED}{number}-{creation.start}")
+    own = paths.state / "images" / str(number)
+    for place in (*matching(own.parent, f"{number}-*"), own):
+        if is_dir(place / "upper") and _drop_unwritten(place / "upper", creation := _creation(place, paths)):
+            # The copies of steps sort first, so that none of their files replaces one of the program.
+            order = creation.start if place == own else f"0{creation.start}"
+            _mounted_part(place / "upper", mount).rename(paths.state / f"{UNSAVED}{number}-{order}")
 
 
 def _merge(directory: Path, data: Path, conflict: Conflict) -> None:
@@ -79,11 +83,11 @@ def _merge(directory: Path, data: Path, conflict: Conflict) -> None:
 
 def _creation(place: Path, paths: ContainerPaths) -> range:
     """Return the nanoseconds between the making of the mount and the end of the container's creation."""
-    try:
-        end = Record.written_at(paths.bundle)
-    except FileNotFoundError:
-        # A reboot has deleted the bundle.
-        end = place.stat().st_mtime_ns
+    # The bundle of a step is deleted at its end, and that of the task by a reboot.
+    end = place.stat().st_mtime_ns
+    if place.name.isdigit():
+        with suppress(FileNotFoundError):
+            end = Record.written_at(paths.bundle)
     return range((place / "base").stat().st_mtime_ns, end + 1)
 
 

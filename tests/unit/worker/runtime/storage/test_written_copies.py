@@ -84,6 +84,16 @@ async def test_no_task_overwrites_the_files_of_another(tmp_path, volumes, user, 
     assert read(volumes.mountpoint("saved")) == {"up/a": "1", "up/b": "2", "up/log": log, "up/log.~1~": other} | shapes
 
 
+async def test_the_copy_of_a_step_is_saved_and_replaces_no_file_of_the_program(tmp_path, volumes):
+    paths = ended_task(tmp_path, "t1", {"rows": "program"})
+    step = ended_task(tmp_path, "step", {"rows": "step", "log": "step"}).state / "images/0"
+    for path in (step / "base", step):
+        os.utime(path, (2, 2))
+    step.rename(paths.state / "images/0-2")
+    assert await written_copies.save(MOUNT, 0, paths, volumes, "saved", {}, replaces=True)
+    assert read(volumes.mountpoint("saved")) == {"rows": "program", "log": "step"}
+
+
 @pytest.mark.parametrize("user", ["", "reader"])
 async def test_the_runs_of_a_job_add_only_new_names(tmp_path, volumes, user):
     await volumes.create("saved", Driver(), {}, user)
