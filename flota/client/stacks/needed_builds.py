@@ -55,7 +55,8 @@ async def needed_builds(
         remedy: Wording = "push the image"
         if not absence.is_certain:
             login = offer(f"flota login {shell_words(ImageReference.parse(image).host)}")
-            remedy = "try again when the registry answers, or after " + login
+            # Without the flag, the deploy finds the image, but the nodes cannot pull it.
+            remedy = "try again when the registry answers, or run " + login + " and add " + flag("--with-registry-auth")
         raise NotResolved(
             f"nothing was changed: service {name}: {absence.cause}; "
             + remedy

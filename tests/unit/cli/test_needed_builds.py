@@ -74,7 +74,7 @@ def test_a_working_tree_does_not_replace_a_pushed_image(swarm, deploy, error):
     swarm.agent.registry_error, keys = error, "image: registry.test/app, build: ."
     done, built = deploy(keys)
     assert (done.status, built, list(swarm.cluster.store.services)) == (1, False, [])
-    assert "flota login registry.test" in done.err
+    assert "flota login registry.test and add --with-registry-auth" in done.err
     assert "--build" in done.err
     done, built = deploy(keys, "--resolve-image", "never")
     assert (done.status, built) == (0, False)
@@ -86,6 +86,7 @@ def test_a_deployed_service_is_not_built_under_a_tag_that_was_not_pushed(swarm, 
     deploy("image: 'team/app:1', build: .")
     done, built = deploy("image: 'team/app:2', build: .")
     assert (done.status, built, digest(swarm)) == (1, False, PUSHED)
+    assert ("push the image" in done.err, "--with-registry-auth" in done.err) == (True, False)
 
 
 @pytest.mark.parametrize("command", [("diff",), ("deploy", "--plan")])
