@@ -306,8 +306,8 @@ def _own_copy(bind: _Bind, ignored: str, spec: ServiceSpec, storage: DeployedSto
     if ignored and is_new and not has_one_replica(spec) and not is_job(Service(spec=spec)):
         raise bind.location.error(
             f"git ignores {ignored}, so it may be data, but each replica would write to its own copy of {bind.shown}: "
-            "mount a named volume where the data is, and first fill it (flota volume import); "
-            "or add :ro; or run one replica"
+            "mount a named volume with `volume: {x-affinity: node}` where the data is, "
+            "and first fill it (flota volume import); or add :ro; or run one replica"
         )
     severity = _copy_severity(bind)
     effect = "do not reach the next task (add :ro, or keep data in a named volume)"

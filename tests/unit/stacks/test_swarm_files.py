@@ -151,6 +151,18 @@ def test_ignored_data_in_a_writable_mount_matters_only_for_tasks_side_by_side(tm
 
 
 @pytest.mark.needs("git")
+def test_the_advised_volume_for_ignored_data_is_one_that_replicas_may_share(tmp_path):
+    write(tmp_path, __gitignore="*.jpg", **dict.fromkeys(("app/index.js", "app/uploads/a.jpg"), "x"))
+    subprocess.run("git init -q && git add .", shell=True, cwd=tmp_path, check=True)
+    with pytest.raises(ComposeError) as refusal:
+        shipped(tmp_path, "./app:/m", "replicas: 2")
+    advised = str(refusal.value).split("`")[1]
+    mounts = f"./app:/m, {{type: volume, source: uploads, target: /m/uploads, {advised}}}"
+    (service,) = shipped(tmp_path, mounts, "replicas: 2").services
+    assert [mount.source for mount in service.task.container.mounts if mount.volume_node_affinity] == ["s_uploads"]
+
+
+@pytest.mark.needs("git")
 @pytest.mark.parametrize(("target", "is_refused"), [("/m/uploads", False), ("/m/other", True), ("/uploads", True)])
 def test_replicas_may_have_a_named_volume_where_the_ignored_data_is(tmp_path, target, is_refused):
     write(tmp_path, __gitignore="*.jpg", **dict.fromkeys(("app/index.js", "app/uploads/a.jpg"), "x"))
