@@ -114,7 +114,7 @@ async def _of_removal(store: Store, node: Node, tasks: list[tuple[Service, Task]
     taken_over = {volume.name for other in successors for volume in other.description.volumes}
     if names := sorted({home.name for home in store.volume_homes if home.node_id == node.id} - taken_over):
         text = f"volume {', '.join(names)} stays on {node_name(node)}"
-        tasks_page = setting("`flota service ps`", "the service's page")
+        tasks_page = setting("`flota service ps SERVICE`", "the service's page")
         findings.append(Finding(text, remedy=tasks_page + " shows which tasks wait for it"))
     for service in store.services:
         holder = image_volumes.holder_of(service, store)

@@ -4,6 +4,7 @@ import copy
 import json
 
 from flota.base.own_version import release
+from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -77,6 +78,16 @@ def test_node_update_changes_only_the_given_fields(swarm: Daemon, flota: Flota) 
     assert flota("node", "ls", "--filter", "node.label=disk=ssd", "--format", "{{.Hostname}}").lines == ["w1"]
     done = flota("node", "update", "--label-rm", "b", "w1")
     assert (done.status, done.err) == (1, "flota: node w1 has no label 'b'\n")
+
+
+def test_node_rm_names_a_command_that_shows_who_waits_for_a_volume(swarm: Daemon, flota: Flota) -> None:
+    node = swarm.run(swarm.cluster.add_node("w1", state=NodeState.NODE_STATE_DOWN))
+    swarm.run(swarm.cluster.add_node("w2", state=NodeState.NODE_STATE_DOWN))
+    flota("service", "create", "-d", "--name", "db", "--mount", "src=rows,dst=/data", "db:1")
+    swarm.run(swarm.cluster.put(VolumeHome(id="h1", name="rows", node_id=node.id, hostname="w1")))
+    assert flota("node", "rm", "w2").err == ""
+    _, *command = flota("node", "rm", "w1").err.split("`")[1].replace("SERVICE", "db").split()
+    assert flota(*command).status == 0
 
 
 def test_node_rm_requires_a_down_node_or_force(swarm: Daemon, flota: Flota) -> None:
