@@ -5,6 +5,8 @@ from dataclasses import dataclass, replace
 
 from flota.admin.doctor.result import CheckResult, failure, ok, warning
 from flota.base.deadlines import RoundTrip
+from flota.specs.networks.node_ports import VXLAN_PORT
+from flota.specs.networks.node_reach import TUNNEL_PORT, is_tunnel_address
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.v1.checks_pb2 import CheckedWay, NetworkReport
 from flota.v1.control_pb2 import NetworkUse
@@ -105,16 +107,18 @@ def paths(reports: Iterable[NetworkReport], names: Names) -> Iterator[CheckResul
     """Check that tasks reach each other over their networks, using one task per node and network."""
     fine: dict[str, int] = {}
     for report in reports:
+        tunnelled = {way.node_id for way in report.ways if is_tunnel_address(way.address)}
         for path in report.paths:
             network = names.networks.get(path.network_id, path.network_id)
             fine.setdefault(network, 0)
             if path.round_trip_seconds:
                 fine[network] += 1
                 continue
+            port = TUNNEL_PORT if path.node_id in tunnelled else VXLAN_PORT
             yield failure(
                 f"network {network}",
                 f"from {names.node(report.node_id)}, {path.address} on {names.node(path.node_id)} does not answer",
-                "if the nodes reach each other: let UDP 4789 through, or 51820 and 51821 if the network is encrypted",
+                f"if the nodes reach each other: let UDP {port} through, or 51820 and 51821 for an encrypted network",
             )
     for network, count in sorted(fine.items()):
         if count:

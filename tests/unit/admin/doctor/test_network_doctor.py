@@ -72,6 +72,13 @@ def test_an_unreachable_task_address_is_a_failure() -> None:
     assert bad.area == good.area == "network back"
 
 
+@pytest.mark.parametrize(("address", "port"), [("192.0.2.4", 4789), ("240.1.2.3", 51822)])
+def test_vxlan_is_not_opened_to_a_node_behind_a_tunnel(address, port):
+    path, way = CheckedPath(network_id="n10", node_id="c"), CheckedWay(node_id="c", address=address)
+    [bad] = network.paths([NetworkReport(node_id="a", paths=[path], ways=[way])], NAMES)
+    assert f"let UDP {port} through" in bad.advice
+
+
 def test_clock_skew_is_a_warning() -> None:
     aheads = [NetworkReport(node_id=node, clock_ahead_seconds=ahead) for node, ahead in (("a", 0.0), ("b", -7.2))]
     [found] = network.clocks(aheads, NAMES)
