@@ -52,14 +52,12 @@ def _last_writers(facts: Facts) -> list[tuple[Task, Mount]]:
     """Return each bind source's running writers, or else the last task of each slot that has written to it."""
     tasks = sorted(filter(has_run, facts.tasks), key=slot_order)
     last = {(task.service_id, task.slot or task.node_id): task for task in tasks}
-    writers = [(task, mount) for task in last.values() for mount in claims_of(task).binds.written.mounts]
-    in_use = {mount.source for task, mount in writers if task.status.state == TaskState.TASK_STATE_RUNNING}
+    running = [task for task in tasks if task.status.state == TaskState.TASK_STATE_RUNNING]
+    writers = [(task, mount) for task in running for mount in claims_of(task).binds.written.mounts]
     mounted = {mount.source for spec in facts.own_specs for mount in claims_of(spec).binds.written.mounts}
-    return [
-        (task, mount)
-        for task, mount in writers
-        if task.status.state == TaskState.TASK_STATE_RUNNING or mount.source in mounted - in_use
-    ]
+    idle = mounted - {mount.source for _, mount in writers}
+    former = ((task, mount) for task in last.values() for mount in claims_of(task).binds.written.mounts)
+    return writers + [(task, mount) for task, mount in former if mount.source in idle]
 
 
 def _is_share(path: str) -> bool:

@@ -104,6 +104,9 @@ async def test_files_that_were_not_compared_may_be_newer(
     [
         ("w1", True, True, True),
         ("m1 w1", True, True, True),
+        # A successor has failed here, and the former task still serves.
+        ("w1-running m1", True, True, True),
+        ("m1-running w1", True, True, False),
         # The last writer ran here, or nothing has started on the other node.
         ("w1 m1", True, True, False),
         ("m1 w1-rejected", True, True, False),
@@ -121,7 +124,8 @@ async def test_a_stopped_writer_may_have_left_newer_files(folders, history, has_
     tasks = []
     for index, (node, _, kind) in enumerate(word.partition("-") for word in history.split()):
         task = Task(node_id=node, slot=int(kind != "global"), spec=service.spec.task, meta={"created_index": index})
-        task.desired_state = task.status.state = TaskState.TASK_STATE_SHUTDOWN
+        state = TaskState.TASK_STATE_RUNNING if kind == "running" else TaskState.TASK_STATE_SHUTDOWN
+        task.desired_state = task.status.state = state
         task.status.container.container_id = "" if kind == "rejected" else "1"
         tasks.append(task)
     if not is_mounted:
