@@ -9,6 +9,7 @@ monitor it.
 
 import asyncio
 import copy
+import json
 import os
 import secrets
 from collections.abc import Callable
@@ -297,11 +298,12 @@ class Maker:
         is_seed = writes and container.image_volumes.kept.get(path, "").startswith(NAMED)
         own = paths.state / ("seeds" if is_seed else "images") / str(number)
         if writes and container.volumes_from and not is_seed:
-            of_task = paths.bundle.with_name(container.volumes_from) / "images" / str(number)
-            shared = of_task / ("part" if mount.image_subpath else "whole")
-            if not account.uid or (await in_thread(shared.stat)).st_uid == _on_host(account, users).uid:
+            of_task = paths.bundle.with_name(container.volumes_from)
+            config = json.loads(await in_thread((of_task / paths.config.name).read_bytes))
+            if config["process"]["user"]["uid"] == account.uid:
+                shared = of_task / "images" / str(number) / ("part" if mount.image_subpath else "whole")
                 return mount_config.directory(mount, str(shared), read_only=False)
-            # The step could not write to its task's copy. Its own one is saved with that (written_copies.py).
+            # Two users could not write to each other's files. The step's copy is saved too (written_copies.py).
             own = paths.state.with_name(container.volumes_from) / "images" / f"{number}-{secrets.token_hex(4)}"
         if writes:
             await self.mounter.call(

@@ -21,6 +21,6 @@ def about_left_files(task: Task) -> list[Diagnostic]:
         if lacked.get(path) and not is_release(task):
             text += "; " + flag("--volumes") + f" mounts volume {lacked[path]} there"
         elif is_release(task) and task.runs_service_steps:
-            text += "; a step that prepares its files needs per_replica: true, and the service's user or root"
+            text += "; a step that prepares its files needs per_replica: true and the service's user"
         warnings.append(text)
     return warnings

@@ -226,14 +226,17 @@ def test_a_task_with_its_own_copy_sees_the_writes_of_its_steps(make_lab, tmp_pat
     shop.text += """\
     pre_start:
       - {command: sh -c 'echo row | tee -a /app/built /shop.db', per_replica: true}
-      - {command: cp /app/built /app/copied, user: "0", per_replica: true}
+      - {command: cp /app/built /app/copied, user: "1000", per_replica: true}
+      - {command: sh -c 'echo root >/app/log', user: "0", per_replica: true}
       - {command: sh -c 'echo 7 >/app/other', user: "7", per_replica: true}
 """
     shop.deploy("replicas: 1", "replicas: 2")
     for slot in "12":
-        assert shop.run("touch /app/main; cat /app/built /app/copied /shop.db", f"shop_web.{slot}") == "row row 1 row"
+        # The service's user could not write to the log of root's step.
+        script = "touch /app/main; test ! -e /app/log; cat /app/built /app/copied /shop.db"
+        assert shop.run(script, f"shop_web.{slot}") == "row row 1 row"
     m1.flota("service", "stop", "shop_web")
-    saved = {"built": "row", "copied": "row", "other": "7", "main": "1", "shop.db": "1 row"}
+    saved = {"built": "row", "copied": "row", "log": "root", "other": "7", "main": "1", "shop.db": "1 row"}
     wait_until(lambda: shop.files(".saved-") == saved, "the steps' files", 30)
 
 
