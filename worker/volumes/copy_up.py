@@ -62,8 +62,7 @@ def fill(content: int, token: str, *, merges: bool = False, keeps_owners: bool =
             os.chdir("/")
             if not merges and has_data("/"):
                 return
-            if not (keeps_owners and _would_reset(content, "/")):
-                copy_attributes(content, "/")
+            _give_attributes(content, "/", keeps_owners)
             os.rename(partial, whole)
         finally:
             shutil.rmtree(partial, ignore_errors=True)
@@ -97,9 +96,14 @@ def _move(source: str, target: str) -> None:
             os.rename(source, target)
 
 
-def _would_reset(original: int, directory: int | str) -> bool:
-    wanted = os.stat(original)
-    return stat.S_IMODE(wanted.st_mode) == 0o755 if wanted.st_uid == os.stat(directory).st_uid else not wanted.st_uid
+def _give_attributes(original: int, directory: int | str, keeps_owners: bool) -> None:
+    wanted, owner = os.stat(original), os.stat(directory).st_uid
+    if not keeps_owners or wanted.st_uid not in (0, owner):
+        copy_attributes(original, directory)
+    elif stat.S_IMODE(wanted.st_mode) != 0o755:
+        # The image may let its user write through the group or the mode.
+        copy_attributes(original, directory)
+        os.chown(directory, owner, -1)
 
 
 def _merge(source: str, target: str, keeps_owners: bool) -> None:
@@ -110,8 +114,7 @@ def _merge(source: str, target: str, keeps_owners: bool) -> None:
     for name in os.listdir(source):
         _merge(f"{source}/{name}", f"{target}/{name}", keeps_owners)
     with Closing(os.open(source, _DIRECTORY)) as original, Closing(os.open(target, _DIRECTORY)) as directory:
-        if not (keeps_owners and _would_reset(original, directory)):
-            copy_attributes(original, directory)
+        _give_attributes(original, directory, keeps_owners)
 
 
 def _copy_tree(content: int) -> None:

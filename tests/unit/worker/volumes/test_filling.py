@@ -84,6 +84,20 @@ def test_a_new_image_resets_no_mode_to_the_default(image, data, present, of_imag
 
 
 @pytest.mark.needs("root")
+@pytest.mark.parametrize(("of_image", "expected"), [(0o775, (7, 0, 0o775)), (0o755, (7, 7, 0o700))])
+def test_a_directory_that_keeps_its_owner_gets_the_access_that_a_new_image_grants(image, data, of_image, expected):
+    (data / "inner").mkdir()
+    for name in (".", "inner"):
+        os.chown(data / name, 7, 7)
+        (data / name).chmod(0o700)
+        os.chown(image / name, 0, 0)
+        (image / name).chmod(of_image)
+    fill(image, data, merges=True, keeps_owners=True)
+    found = [(data / name).stat() for name in (".", "inner")]
+    assert [(one.st_uid, one.st_gid, one.st_mode & 0o777) for one in found] == [expected] * 2
+
+
+@pytest.mark.needs("root")
 @pytest.mark.parametrize("call", ["os.pwrite", "os.rename", "os.listdir", "shutil.rmtree"])
 def test_an_interrupted_fill_is_completed(image, data, monkeypatch, call):
     def fail(*arguments, **options):
