@@ -47,6 +47,7 @@ LABS = {
     "0.9.0": Stored("0.9.0", 3, 1, "198.19.210.0/24", "rel10"),
     "0.10.0": Stored("0.10.0", 3, 1, "198.19.211.0/24", "rel11"),
     "0.11.0": Stored("0.11.0", 3, 1, "198.19.212.0/24", "rel12"),
+    "0.12.0": Stored("0.12.0", 3, 1, "198.19.213.0/24", "rel13"),
 }
 
 
@@ -111,3 +112,10 @@ def give_own_version(directory: Path) -> None:
     own = directory / "environment" / Path(sysconfig.get_path("purelib")).relative_to(sys.prefix)
     (metadata := own / f"flota-{version}.dist-info").mkdir()
     (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: flota\nVersion: {version}\n")
+
+
+def install(directory: Path, version: str) -> Path:
+    """Return the environment of a release whose nodes report that version."""
+    environment = release(directory, version)
+    give_own_version(directory)
+    return environment

@@ -14,6 +14,7 @@ COMMITS = {
     "0.9.0": "882274b",
     "0.10.0": "666d1e6",
     "0.11.0": "8f9f95b",
+    "0.12.0": "2c7af40",
 }
 # Only the previous release may run beside the current code. The one before it is refused.
 TOO_OLD, PREVIOUS = list(COMMITS)[-2:]
