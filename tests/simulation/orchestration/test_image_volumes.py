@@ -1,6 +1,7 @@
-"""Below feature level 14, and on nodes of 0.11.0, a single replica keeps its image's VOLUME in a task's directory.
+"""A task of release 0.11.0, or one of several replicas, has the files of its image's VOLUME in its own directory.
 
-The workers choose real directories. volumes/test_implicit.py has the implicit volumes that replace those.
+The workers choose real directories. They cannot rename one, as if their volumes were on another disk, so the files stay
+there until the next task's volume receives a copy. volumes/test_implicit.py has the rename, and the implicit volumes.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.followed import run_threads_inline
 from tests.simulation.orchestration.homes import DRAIN, errors, machines
 from tests.simulation.orchestration.machines import Kernel, Machine
+from tests.simulation.orchestration.stored_swarms import upgrade_from
 from tests.simulation.orchestration.stories import away
 from tests.simulation.scenes import in_scene
 
@@ -65,7 +67,8 @@ class KernelWithDisk(Kernel):
         return (self._disk / name).exists()
 
     async def fill_volume(self, volume, directory):
-        shutil.copytree(self.places.data(directory), self.places.data(volume), dirs_exist_ok=True)
+        if (source := self.places.data(directory)).exists():
+            shutil.copytree(source, self.places.data(volume), dirs_exist_ok=True)
 
 
 class MachineWithDisk(Machine):
@@ -88,6 +91,11 @@ class Swarm(FaultySwarm):
         [program] = self.programs(self.db)
         directory = self.store.tasks.get(program.task.id).status.container.kept_volumes["/data"]
         return program.machine.kernel.places.data(directory) / "rows"
+
+    @property
+    def with_rows(self):
+        [machine] = [one for one in self.machines if any(one.kernel.places.states.glob("**/rows"))]
+        return machine
 
     @property
     def saved(self) -> list[str]:
@@ -115,26 +123,31 @@ class Swarm(FaultySwarm):
         await self.store.update(write)
 
 
-@asynccontextmanager
-async def scene():
-    run_threads_inline()
-    with TemporaryDirectory() as folder:
-        world = Swarm(1)
-        world.folder, world.tags = Path(folder), {}
-        async with world.alive(3):
-            await world.set_cluster(
-                lambda cluster: setattr(cluster.spec.orchestration, "task_history_retention_limit", 1)
-            )
-            await world.set_cluster(lambda cluster: setattr(cluster, "feature_level", 13))
-            world.db = await world.deploy(world.spec("db"))
-            yield (world,)
+def story(stored=""):
+    """Begin with that state of release 0.11.0, or else with a new service."""
 
+    @asynccontextmanager
+    async def scene():
+        run_threads_inline()
+        with TemporaryDirectory() as folder:
+            world = Swarm(1)
+            world.folder, world.tags = Path(folder), {}
+            async with world.alive(0 if stored else 3):
+                await world.set_cluster(
+                    lambda cluster: setattr(cluster.spec.orchestration, "task_history_retention_limit", 1)
+                )
+                world.db = await (upgrade_from(world, stored) if stored else world.deploy(world.spec("db")))
+                yield (world,)
 
-story = in_scene(scene, provided=1)
+    return in_scene(scene, provided=1)
 
 
 def force(spec):
     spec.task.force_update += 1
+
+
+def start(spec):
+    spec.stopped = False
 
 
 def new_image(spec):
@@ -157,15 +170,17 @@ def replicas(count):
     return lambda spec: setattr(spec.replicated, "replicas", count)
 
 
-@story
+@story("inherited")
 async def test_the_next_task_takes_the_directory_over(world):
-    await world.write()
+    directory = world.rows
+    await world.crash()
     rows = world.rows
-    for _ in range(3):
+    assert rows.is_relative_to(world.home.kernel.places.volumes)
+    for _ in range(2):
         await world.crash()
     await world.edit(force)
     await world.edit(lambda spec: setattr(spec, "stopped", True))
-    await world.edit(lambda spec: setattr(spec, "stopped", False))
+    await world.edit(start)
     await world.edit(replicas(0))
     assert not world.programs(world.db)
     await world.edit(replicas(1))
@@ -173,24 +188,33 @@ async def test_the_next_task_takes_the_directory_over(world):
     assert len(world.tasks(world.db)) <= 3 < len(world.runs(world.db))
     await world.remove(world.db)
     await asyncio.sleep(30)
-    assert not rows.exists()
+    assert not directory.exists()
 
 
-@story
+@story("stopped")
+async def test_a_stopped_service_gets_its_files_at_the_next_start(world):
+    await asyncio.sleep(600)
+    await world.edit(start)
+    assert world.rows.is_relative_to(world.home.kernel.places.volumes)
+    assert world.rows.read_text() == "1"
+
+
+@story()
 async def test_the_replica_that_a_scale_down_leaves_keeps_its_directory(world):
-    await world.edit(replicas(3))
+    world.db = await world.deploy(world.spec("several", 3))
     await world.edit(replicas(1))
     await world.write()
+    assert world.rows.is_relative_to(world.home.kernel.places.states)
     await world.crash()
     assert world.rows.exists()
 
 
 @pytest.mark.parametrize("order", [lambda spec: None, start_first])
-@story
+@story("empty")
 async def test_a_drain_leaves_the_task_running_with_its_files(world, order):
     await world.edit(order)
     await world.write()
-    home, rows = world.home, world.rows
+    home = world.home
     await world.set_availability(home.id, DRAIN)
     await asyncio.sleep(120)
     assert len(world.runs(world.db)) == 1
@@ -198,12 +222,11 @@ async def test_a_drain_leaves_the_task_running_with_its_files(world, order):
     assert "waits for its image's VOLUME /data on" in errors(world, world.db)
     await world.set_availability(home.id, ACTIVE)
     await asyncio.sleep(60)
-    assert world.rows == rows
+    assert (world.home, world.rows.read_text()) == (home, "1")
 
 
-@story
+@story("written")
 async def test_a_changed_constraint_leaves_the_files_in_use(world):
-    await world.write()
     home, [task] = world.home, world.up(world.db)
     await world.edit(lambda spec: spec.task.placement.constraints.append(f"node.id!={home.id}"), 60)
     assert {program.machine for program in world.runs(world.db)} == {home}
@@ -215,9 +238,8 @@ async def test_a_changed_constraint_leaves_the_files_in_use(world):
     )
 
 
-@story
+@story("written")
 async def test_a_task_that_already_waits_may_start_empty_with_its_own_lost_after(world):
-    await world.write()
     home = world.home
     await world.edit(lambda spec: spec.task.placement.constraints.append(f"node.id!={home.id}"), 60)
     [waiting] = [task for task in world.store.tasks.by("service", world.db) if not task.node_id]
@@ -231,17 +253,21 @@ async def test_a_task_that_already_waits_may_start_empty_with_its_own_lost_after
     assert [task.inherited_volumes.may_start_empty for task in elsewhere] == [True]
 
 
-@story
-async def test_only_its_own_lost_after_lets_it_start_empty(world):
+@story("written")
+async def test_it_waits_for_its_node_in_spite_of_the_swarms_lost_after(world):
     await world.set_cluster(lambda cluster: setattr(cluster.spec.lost_after.duration, "seconds", 5))
-    await world.write()
-    home, rows = world.home, world.rows
+    home = world.home
     await home.lose_power()
     await asyncio.sleep(300)
     assert not world.programs(world.db)
     home.boot()
     await asyncio.sleep(60)
-    assert world.rows == rows
+    assert (world.home, world.rows.read_text()) == (home, "1")
+
+
+@story("written")
+async def test_only_its_own_lost_after_lets_it_start_empty(world):
+    home, rows = world.home, world.rows
     await home.lose_power()
     await asyncio.sleep(60)
     await world.edit(own_lost_after)
@@ -253,7 +279,7 @@ async def test_only_its_own_lost_after_lets_it_start_empty(world):
 
 
 @pytest.mark.parametrize("was_written", [False, True])
-@story
+@story("empty")
 async def test_it_fails_over_without_files(world, was_written):
     if was_written:
         await world.write()
@@ -265,9 +291,8 @@ async def test_it_fails_over_without_files(world, was_written):
     assert world.home is not home
 
 
-@story
+@story("written")
 async def test_a_cache_with_an_unnamed_volume_fails_over_and_does_not_return(world):
-    await world.write()
     await world.edit(unnamed)
     home = world.home
     await away(60, home)
@@ -275,25 +300,34 @@ async def test_a_cache_with_an_unnamed_volume_fails_over_and_does_not_return(wor
     assert world.home is not home
 
 
-@pytest.mark.parametrize("change", [new_image, start_first, None])
+@pytest.mark.parametrize("change", [new_image, force])
 @pytest.mark.parametrize("is_written", [True, False])
-@story
-async def test_the_node_rejects_an_update_that_cannot_take_files_over(world, change, is_written):
+@story("empty")
+async def test_another_image_takes_the_files_over(world, change, is_written):
     """The leader cannot know of a tag that has moved, or of a write that is under way."""
-    if change is None:
-        world.tags["app:1"] = "app:2"
+    world.tags["app:1"] = "app:3"
+    if is_written:
+        world.rows.write_text("1")
+    await world.edit(change, 60)
+    assert (len(world.runs(world.db)), world.rows.exists()) == (2, is_written)
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+@story("empty")
+async def test_the_node_rejects_an_update_that_cannot_take_files_over(world, is_written):
+    """The leader cannot know of a write that is under way."""
     home, rows = world.home, world.rows
     for other in world.machines:
         if other is not home:
             await world.set_availability(other.id, DRAIN)
     if is_written:
         rows.write_text("1")
-    await world.edit(lambda spec: (force(spec), change and change(spec)), 60)
+    await world.edit(lambda spec: (force(spec), start_first(spec)), 60)
     assert (world.rows == rows) == is_written
     assert (len(world.runs(world.db)) == 1) == is_written
 
 
-@story
+@story()
 async def test_a_rollback_takes_the_files_over_from_another_image(world):
     await world.edit(start_first)
     await world.edit(new_image)
@@ -305,11 +339,11 @@ async def test_a_rollback_takes_the_files_over_from_another_image(world):
     *_, before, after = world.runs(world.db)
     assert after.task.spec.container.image == "app:1"
     assert before.ended <= after.started
+    assert not world.saved
 
 
-@story
+@story("written")
 async def test_a_named_volume_receives_the_files_and_a_rollback_goes_on_with_it(world):
-    await world.write()
     home = world.home
 
     def mount(spec):
@@ -329,20 +363,17 @@ async def test_a_named_volume_receives_the_files_and_a_rollback_goes_on_with_it(
     assert world.rows.read_text() == "2"
 
 
-@story
+@story("stopped")
 async def test_a_directory_that_is_gone_is_not_replaced_by_an_empty_one(world):
-    await world.write()
-    await world.edit(lambda spec: setattr(spec, "stopped", True))
-    [machine] = {program.machine for program in world.runs(world.db)}
-    shutil.rmtree(machine.kernel.places.states)
-    await world.edit(lambda spec: setattr(spec, "stopped", False))
+    shutil.rmtree(world.with_rows.kernel.places.states)
+    await world.edit(start)
     assert "no longer has the files" in errors(world, world.db)
     assert not world.programs(world.db)
     await world.edit(own_lost_after, 300)
     assert world.programs(world.db)
 
 
-@story
+@story()
 async def test_a_task_that_was_created_before_its_predecessor_started_takes_the_files_over(world):
     for machine in world.machines:
         machine.pull = (20, 20)
@@ -357,7 +388,7 @@ async def test_a_task_that_was_created_before_its_predecessor_started_takes_the_
 
 
 @pytest.mark.parametrize("is_written", [True, False])
-@story
+@story("empty")
 async def test_the_removal_of_a_node_names_the_files_that_stay_on_it(world, is_written):
     if is_written:
         await world.write()
@@ -383,16 +414,14 @@ async def write_beside_the_images_files(world):
         (unnamed, False),
     ],
 )
-@story
+@story("seeded")
 async def test_writes_beside_the_images_files_are_saved_unless_they_are_disposable(world, change, is_saved):
-    await write_beside_the_images_files(world)
     await world.edit(change)
     assert world.saved == ["1"] * is_saved
 
 
-@story
+@story("seeded")
 async def test_writes_beside_the_images_files_are_saved_after_a_loss_of_power(world):
-    await write_beside_the_images_files(world)
     home = world.home
     await home.lose_power()
     await asyncio.sleep(60)
@@ -402,7 +431,7 @@ async def test_writes_beside_the_images_files_are_saved_after_a_loss_of_power(wo
     assert world.saved == ["1"]
 
 
-@story
+@story()
 async def test_a_task_that_a_leader_before_0_11_0_has_left_is_saved_too(world):
     with patch("flota.manager.homes.placement.image_volumes.is_covered", return_value=False):
         await write_beside_the_images_files(world)
@@ -413,36 +442,38 @@ async def test_a_task_that_a_leader_before_0_11_0_has_left_is_saved_too(world):
     assert world.saved == ["1"]
 
 
-@pytest.mark.parametrize("count", [1, 2])
-@story
-async def test_nothing_is_saved_of_several_replicas_or_of_a_removed_service(world, count):
-    await world.edit(replicas(count))
+@story()
+async def test_nothing_is_saved_of_several_replicas(world):
+    await world.edit(replicas(2))
     await write_beside_the_images_files(world)
-    await (world.remove(world.db) if count == 1 else world.edit(force))
+    await world.edit(force)
     await asyncio.sleep(30)
     assert not world.saved
 
 
-@pytest.mark.parametrize("count", [1, 3])
-@story
-async def test_a_rollback_to_several_replicas_saves_the_files_of_the_single_one(world, count):
-    await world.edit(replicas(count))
-    await world.edit(lambda spec: (new_image(spec), replicas(1)(spec)))
-    await world.write()
+@story("reduced")
+async def test_a_rollback_to_several_replicas_saves_the_files_of_the_single_one(world):
     await world.roll_back(world.db)
     await asyncio.sleep(60)
-    assert len(world.programs(world.db)) == count
-    assert world.saved == ["1"] * (count > 1)
+    assert (len(world.programs(world.db)), world.saved) == (3, ["1"])
+
+
+@story("seeded")
+async def test_nothing_is_saved_of_a_removed_service(world):
+    await world.remove(world.db)
+    await asyncio.sleep(30)
+    assert not world.saved
 
 
 @pytest.mark.parametrize("change", [force, unnamed])
-@story
+@story("stopped")
 async def test_a_node_that_leaves_saves_a_stopped_services_files_unless_they_are_disposable(world, change):
-    await world.write()
-    home = world.home
-    await world.crash()
+    home = world.with_rows
     await world.edit(change)
-    await world.edit(lambda spec: setattr(spec, "stopped", True))
+    if change is unnamed:
+        # The node learns of the mount only from a task.
+        await world.edit(lambda spec: (start(spec), spec.task.placement.constraints.append(f"node.id=={home.id}")))
+        await world.edit(lambda spec: setattr(spec, "stopped", True))
     assert not world.saved
     await home._tasks.remove_all(kill=False)
     assert world.saved == ["1"] * (change is not unnamed)

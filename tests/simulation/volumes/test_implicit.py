@@ -15,7 +15,8 @@ from flota.specs.syntax.mounts import parse_mount
 from flota.v1.types_pb2 import NodeAvailability, UpdateConfig
 from flota.v1.users_pb2 import Owner
 from tests.simulation.orchestration.homes import DRAIN, set_swarm
-from tests.simulation.scenes import in_scene
+from tests.simulation.orchestration.stored_swarms import upgrade_from
+from tests.simulation.scenes import in_scene, on_virtual_time
 from tests.simulation.volumes import world as with_disks
 from tests.simulation.volumes.implicit_kernel import WITHOUT_VOLUME, Kernel
 from tests.simulation.volumes.stories import deploy, until
@@ -94,21 +95,12 @@ class World(with_disks.World):
         await asyncio.sleep(40)
         assert self.home is not home
 
-    async def set_level(self, level):
-        def write(tx):
-            cluster = copy.deepcopy(tx.cluster)
-            cluster.feature_level = level
-            tx.update(cluster)
 
-        await self.store.update(write)
-
-
-def story(*mounts, level=14):
+def story(*mounts):
     @asynccontextmanager
     async def scene():
         async with World(1).alive(3) as world:
             await set_swarm(world)
-            await world.set_level(level)
             world.db = await deploy(world, "db", mounts)
             await asyncio.sleep(8)
             yield (world,)
@@ -385,20 +377,19 @@ async def test_a_named_volume_receives_the_files_and_moves_also_after_a_rollback
     assert (world.rows.parts[-3], world.rows.read_text()) == ("rows", "2\n")
 
 
-@pytest.mark.parametrize("is_stopped", [False, True])
-@story(level=13)
-async def test_a_directory_of_0_11_0_becomes_a_volume_without_a_restart(world, is_stopped):
-    await world.write()
-    await world.edit(force)
-    assert not world.volumes
-    await world.edit(lambda spec: setattr(spec, "stopped", is_stopped))
-    await world.set_level(14)
-    await asyncio.sleep(30)
-    if is_stopped:
-        await world.edit(lambda spec: setattr(spec, "stopped", False))
-    assert (len(world.volumes), len(world.runs(world.db))) == (1, 2 + is_stopped)
-    await world.drain()
-    assert world.rows.read_text() == "1\n"
+@pytest.mark.parametrize("stored", ["inherited", "stopped"])
+@on_virtual_time
+async def test_a_directory_of_0_11_0_becomes_a_volume_without_a_restart(stored):
+    async with World(1).alive(0) as world:
+        world.db = await upgrade_from(world, stored)
+        await set_swarm(world)
+        await asyncio.sleep(30)
+        if stored == "stopped":
+            assert not world.volumes
+            await world.edit(lambda spec: setattr(spec, "stopped", False))
+        assert (len(world.volumes), len(world.runs(world.db))) == (1, 1)
+        await world.drain()
+        assert world.rows.read_text() == "1"
 
 
 @story()
