@@ -112,7 +112,6 @@ def mark_secrets(changes: Iterable[StackChange]) -> None:
     """Label new secrets as created by a deploy, so that a later one may prune them."""
     for change in changes:
         if change.action == CREATE and change.kind == "secret" and not change.secret.generate_length:
-            # Not empty: the command of 0.11.0 would take that for a hash that matches any content.
             change.secret.annotations.labels[FINGERPRINT] = "none"
 
 

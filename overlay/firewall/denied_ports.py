@@ -212,7 +212,7 @@ class _Firewalls:
         for chain in self._outgoing:
             family, table, name = chain["family"], chain["table"], chain["name"]
             chains = nftables_chains(partial(self._listed, family, table), copied)
-            # The match is part of the place, so that a manager of 0.11.0 also prints a rule that admits only clients.
+            # The match is part of the place, so that the printed rule admits only clients.
             match = NFTABLES_COPIES if chain["hook"] == "output" else _FROM_CLIENTS
             origin = _Origin("nftables", f"{family} {table} {name} {match}", is_outgoing=True)
             found[origin] = closed_ports(chains, name, chain.get("policy", "accept"))

@@ -1,25 +1,19 @@
-"""The state of release 0.11.0 loads completely, and its daemons run beside current ones. Earlier ones are refused."""
-
-import os
-import signal
-import sys
-from pathlib import Path
+"""The state of release 0.11.0 loads completely."""
 
 import pytest
 
-from flota.lab import layout
+from flota.specs.features import OLDEST_LEVEL
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.types_pb2 import NodeTunnels
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
-from tests.released.checks import EVERYWHERE, Visitor, containers, roll, rows, services, wait_for_page
+from tests.released.checks import EVERYWHERE, containers, rows, services, wait_for_page
 
 pytestmark = [pytest.mark.xdist_group("released-12"), pytest.mark.timeout(600), pytest.mark.needs("root")]
 PAGE = "web-of-8f9f95b\n"
 SERVICES = {"shop_site": "1/1", "shop_store": "1/1", "shop_web": "4/4"}
 SAVED = "shop_site.saved-20270108-154237-cffd"
-CURRENT = Path(sys.prefix)
 
 
 @pytest.fixture(scope="module")
@@ -34,12 +28,6 @@ def upgraded():
 
 def count_servers(lab):
     return sum(map(len, containers(lab).values()))
-
-
-def install(folder, version):
-    environment = disks.release(folder, version)
-    disks.give_own_version(folder)
-    return environment
 
 
 def stored_rows(lab):
@@ -58,9 +46,10 @@ def test_the_saved_volume_keeps_its_file(upgraded):
     assert [file.read_text() for file in w1.disk.glob(f"flota/**/{SAVED}/**/upload")] == ["upload-of-8f9f95b\n"]
 
 
-def test_the_tunnels_stay_on_and_no_port_bypasses_firewalls(upgraded):
+def test_the_level_is_migrated_the_tunnels_stay_on_and_no_port_bypasses_firewalls(upgraded):
     with LabSwarm(upgraded) as swarm:
         cluster = swarm.control().GetCluster(GetClusterRequest(), timeout=30).cluster
+    assert cluster.feature_level == OLDEST_LEVEL
     assert cluster.spec.node_tunnels == NodeTunnels.NODE_TUNNELS_ALWAYS
     assert not cluster.firewall_exemptions.ports
 
@@ -76,39 +65,6 @@ def test_the_user_keeps_the_prefix_and_the_quota(upgraded):
         upgraded.nodes["m1"], "user", "ls", "--format={{.Name}} {{.Role}} {{.Stacks}}; {{.CPUs}}; {{.Memory}}"
     )
     assert listed == ["previews operator pr-*; 0 of 2; 0B of 512MiB"]
-
-
-def test_all_nodes_go_back_and_forward_again_without_losing_a_request(upgraded, tmp_path):
-    # A busy machine may be slow to start a daemon.
-    upgraded.nodes["m1"].flota("swarm", "update", "--dispatcher-heartbeat", "10s")
-    before = containers(upgraded)
-    with Visitor(upgraded, PAGE) as visitor:
-        roll(upgraded, ["m2", "m3", "m1", "w1"], install(tmp_path, "0.11.0"))
-        assert "is refused" not in upgraded.nodes["m1"].flota("status", check=False)
-        roll(upgraded, ["w1", "m2", "m3", "m1"], CURRENT)
-    assert visitor.lost == []
-    assert visitor.answered > 20
-    assert containers(upgraded) == before
-
-
-def test_nodes_of_0_10_0_are_refused_and_keep_their_tasks(upgraded, tmp_path):
-    m1, names = upgraded.nodes["m1"], ("w1", "m2")
-    old, before = install(tmp_path, "0.10.0"), containers(upgraded)
-    for name in names:
-        layout.set_interpreter(upgraded.nodes[name].disk, old / "bin/python")
-        os.kill(upgraded.nodes[name].pid, signal.SIGHUP)
-
-    def are_refused():
-        status = m1.flota("status", check=False)
-        return all(f"node {name} is refused: it runs flota 0.10.0" in status for name in names) and status
-
-    assert "lost" not in wait_until(are_refused, "status names both nodes", 120, step=1)
-    listed = rows(m1, "node", "ls", "--format={{.Hostname}} {{.Status}} {{.ManagerStatus}}")
-    assert {"m2 Disconnected Unreachable", "w1 Disconnected"} <= set(map(str.strip, listed))
-    assert "too old for this swarm" in upgraded.nodes["w1"].flota("info", check=False)
-    for name in names:
-        upgraded.upgrade(name, CURRENT)
-    assert containers(upgraded) == before
 
 
 def test_the_swarms_backup_is_restored(upgraded):

@@ -1,4 +1,7 @@
-"""A worker of 0.11.0 keeps VOLUMEs and shipped files with a task. Its upgrade makes volumes, without a restart."""
+"""Release 0.11.0 keeps VOLUMEs and shipped files with a task, and so does 0.12.0 until its upgrade is final.
+
+This release makes that upgrade final, and volumes of the files, without a restart.
+"""
 
 import sys
 from pathlib import Path
@@ -17,15 +20,15 @@ QUICK = ("--stop-grace-period", "0s", "--update-monitor", "1s")
 
 
 def test_the_directories_of_running_tasks_become_volumes(tmp_path):
-    previous = disks.release(tmp_path, "0.11.0")
-    disks.give_own_version(tmp_path)
+    first, second = (disks.install(tmp_path / version, version) for version in ("0.11.0", "0.12.0"))
     (context := tmp_path / "image").mkdir()
 
-    def install_previous(root):
-        (root / "w1").mkdir()
-        layout.set_interpreter(root / "w1", previous / "bin/python")
+    def install_first(root):
+        for name in ("m1", "w1"):
+            (root / name).mkdir()
+            layout.set_interpreter(root / name, first / "bin/python")
 
-    with Lab.up("rel-implicit", 1, 1, furnish=install_previous) as lab:
+    with Lab.up("rel-implicit", 1, 1, furnish=install_first) as lab:
         fork_commands(lab)
         lab._form([], swarm=True, heartbeat=10, say=print)
         m1, w1 = lab.nodes.values()
@@ -44,12 +47,14 @@ def test_the_directories_of_running_tasks_become_volumes(tmp_path):
             return m1.exec(["flota", "service", "update", "--dry-run", *flags, "db"], check=False).stderr
 
         inside("echo row >/data/rows")
+        for name in ("w1", "m1"):
+            lab.upgrade(name, second)
         wait_until(lambda: "are upgraded" in refusal("--image", "db:2"), "the node's report")
-        m1.flota("service", "update", "--force", "db")
         [task] = inside("echo photo >/app/upload; echo edit >>/site/code; hostname")
         assert not w1.flota("volume", "ls", "--here", "-q").split()
 
-        lab.upgrade("w1", Path(sys.prefix))
+        for name in ("w1", "m1"):
+            lab.upgrade(name, Path(sys.prefix))
         with LabSwarm(lab) as swarm:
             wait_until(
                 lambda: any(len(one.implicit_mounts) == 3 for one in swarm.tasks("db")), "the record", 60, step=1

@@ -1,4 +1,4 @@
-"""The Compose projects of the scenario `upgrade`: everything whose treatment differs from the previous release.
+"""The Compose projects of the scenario `upgrade`: each way in which a service keeps files, and a large stack.
 
 Each site is a web server for its container's files, so that a request fails if a written file is gone.
 """
@@ -9,7 +9,7 @@ from typing import Any
 
 from tests.vm.machines import Machine
 
-# The previous release deployed a stack with more than 2,000 objects from the command, and not from the leader.
+# The records of such a stack exceed the usual limit of a transaction.
 IDLE_SERVICES = 2_100
 ROUTE = "shop.test"
 
@@ -44,7 +44,7 @@ class Project:
         self._files, self._rest = files, rest
 
     def write(self, machine: Machine) -> None:
-        """Create the folder on a machine, or save the changes of `services` there."""
+        """Create the folder on a machine."""
         compose = json.dumps({"services": self.services} | self._rest)
         for name, text in (self._files | {"compose.yaml": compose}).items():
             path = machine.tree / self.folder.lstrip("/") / name
@@ -53,7 +53,7 @@ class Project:
 
 
 def shop() -> Project:
-    """Built images with VOLUMEs, relative bind mounts, ignored keys, and an override file that was never read."""
+    """Built images with VOLUMEs, relative bind mounts, and an override file that is not read."""
     cms = {"build": "cms", "image": "cms"}
     copied = {"x-flota": {"copies": 2, "every": "10s", "on_loss": "copy"}}
     books = {"type": "volume", "source": "books", "target": "/books", "volume": copied}
@@ -62,16 +62,14 @@ def shop() -> Project:
         "environment": ["MODE=live", "TZ"],
         "domainname": ROUTE,
         "cpu_shares": 512,
-        "mac_address": "02:42:ac:11:00:02",
         "x-flota": {"release_command": "busybox true"},
     }
     sites = [
         Site("db", 8101, "/data/rows", keys={"build": "db", "image": "db"}),
         Site("cms", 8102, "/app/upload", keys=cms),
-        Site("catalog", 8103, "/app/upload", keys=cms | {"volumes": ["./conf:/app/conf:ro"]}),
         Site("notes", 8104, "/notes/note", keys=notes),
         Site("gallery", 8105, "/photos/photo", keys={"volumes": ["./photos:/photos"], "deploy": {"replicas": 2}}),
-        Site("ledger", 8106, "/books/entry", keys={"volumes": [books, "./logs:/logs"]}),
+        Site("ledger", 8106, "/books/entry", keys={"volumes": [books]}),
     ]
     files = {
         "compose.override.yaml": "services: {notes: {environment: [MODE=debug]}}",
@@ -79,8 +77,8 @@ def shop() -> Project:
         "cms/Dockerfile": "FROM busybox\nCOPY code /app/\nVOLUME /app\n",
         "cms/code": "code",
         "conf/settings": "settings",
-    } | {f"{folder}/.gitkeep": "" for folder in ("notes", "photos", "logs")}
-    return Project("shop", "--build shop", sites, files, volumes={"books": {}, "media": {}})
+    } | {f"{folder}/.gitkeep": "" for folder in ("notes", "photos")}
+    return Project("shop", "--build -c compose.yaml shop", sites, files, volumes={"books": {}, "media": {}})
 
 
 def blog() -> Project:
@@ -88,8 +86,6 @@ def blog() -> Project:
     pages = {"volumes": ["./pages:/pages"]}
     sites = [
         Site("journal", 8201, "/pages/entry", keys=pages),
-        Site("wiki", 8202, "/pages/cache/page", keys=pages),
-        Site("forum", 8203, "/pages/cache/page", keys=pages),
         Site("front", 8204, "/pages/index", False, pages | {"deploy": {"replicas": 2}}),
         Site("comments", 8205, "/data/comment", keys={"volumes": ["./data:/data"]}),
     ]

@@ -3,13 +3,10 @@
 It follows docs/guides/upgrade.md. In no phase may a request fail, a task restart or move, or a file change.
 """
 
-import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import PurePosixPath
-
-from ruamel.yaml import YAML
 
 from flota.admin.packaging.versions import own_version
 from tests.released.versions import PREVIOUS
@@ -24,9 +21,6 @@ NAP = "echo 'services: {{nap: {{image: busybox, command: sleep {}}}}}' | flota s
 TASKS = "flota node ps s1 s2 s3 --filter desired-state=running --format '{{.Name}} {{.ID}} {{.Node}}'"
 # The first process of each container.
 PROCESSES = 'for parent in $(pgrep -x conmon); do pgrep -P "$parent"; done; true'
-SAVED = "find /var/lib/flota/volumes -path '*.saved-*/_data/*' -type f -exec md5sum {} +"
-# What `flota upgrade --check` must name, and nothing else.
-NAMED = ("blog_forum", "blog_journal", "blog_wiki", "shop_catalog", "shop_cms", "shop_gallery", "shop_ledger")
 
 
 class Story:
@@ -41,8 +35,6 @@ class Story:
             one.name: one for one in (projects.shop(), projects.blog(), projects.fleet(), projects.preview())
         }
         self.sites = {name: site for one in self.projects.values() for name, site in one.sites.items()}
-        # The lines of `flota upgrade --check`, by service.
-        self.steps: dict[str, str] = {}
         self.counts: list[str] = []
 
     def root(self, line: str) -> str:
@@ -81,16 +73,11 @@ class Story:
         for project in self.projects.values():
             project.write(self.first)
         self.deploy()
-        self.typed.say(f"\n# {PREVIOUS} saves what the former tasks of these services have written.")
-        for name in ("shop_cms", "blog_journal"):
-            self.write(name, "former")
-            self.root(f"flota service update --quiet --force {name}")
-        wait("both are saved", lambda: len(self.everywhere(f"{SAVED} | grep -E 'upload|entry' || true")) == 2, LIMIT)
         for name, site in self.sites.items():
             if site.is_written:
                 self.write(name, name)
         self.wait_for_sites()
-        self.wait_for_output(self.laptop, "su - ann -c 'flota upgrade --check'", *NAMED)
+        self.wait_for_output(self.first, "flota volume ls -q", "shop_db.data-", "shop_cms.app-", "blog_journal.pages-")
 
     def wait_for_output(self, machine: Machine, line: str, *parts: str) -> None:
         def has_parts() -> bool:
@@ -118,9 +105,9 @@ class Story:
         for url in self.urls():
             wait(f"{url} answers", lambda url=url: bool(self.machines.client.get(url, projects.ROUTE)), LIMIT)
 
-    def answer(self, name: str, file: str = "") -> str:
+    def answer(self, name: str) -> str:
         site = self.sites[name]
-        return self.machines.client.get(f"http://{self.nodes[-1].address}:{site.port}{file or site.file}").strip()
+        return self.machines.client.get(f"http://{self.nodes[-1].address}:{site.port}{site.file}").strip()
 
     def check_files(self, *names: str) -> None:
         if lost := [name for name in names if self.sites[name].is_written and self.answer(name) != name]:
@@ -130,7 +117,7 @@ class Story:
     def phase(self, title: str, slowness: int = 1) -> Iterator[None]:
         """Send requests during the block, and check that it has changed no task and no file."""
         self.typed.say(f"\n# {title}; requests come in all the time.")
-        tasks, processes, saved = self.tasks(), self.everywhere(PROCESSES), self.everywhere(SAVED)
+        tasks, processes = self.tasks(), self.everywhere(PROCESSES)
         client = self.machines.client
         with client.asking(
             self.typed.transcript, self.urls() + asked(*self.nodes), projects.ROUTE, slowness
@@ -141,8 +128,6 @@ class Story:
         if self.tasks() != tasks or self.everywhere(PROCESSES) != processes:
             reasons = [self.root(f"flota service ps --no-trunc --why {task.partition('.')[0]}") for task in gone]
             raise Wrong(f"containers were replaced\n{''.join(reasons)}{self.first.journal()}")
-        if self.everywhere(SAVED) != saved:
-            raise Wrong("the saved volumes have changed")
         self.check_files(*self.sites)
 
     def tasks(self) -> set[str]:
@@ -154,14 +139,8 @@ class Story:
         }:
             raise Wrong(f"every node was to run {version}: {sorted(found)}")
 
-    def read_steps(self) -> None:
-        printed = self.ann("flota upgrade --check")
-        expect(printed, "saved volumes, such as")
-        self.steps = {found[1]: line for line in printed.splitlines() if (found := re.search(r"service (\w+) ", line))}
-        if sorted(self.steps) != sorted(NAMED):
-            raise Wrong(f"the check was to name {', '.join(NAMED)}")
-
     def upgrade(self) -> None:
+        expect(self.ann("flota upgrade --check"), PREVIOUS)
         with self.phase("The upgrade, with a package that the laptop builds"):
             self.ann("flota upgrade")
         self.check_version(own_version())
@@ -172,7 +151,7 @@ class Story:
             raise Wrong("the stack's history does not go on")
 
     def go_back(self) -> None:
-        with self.phase("Back, with a command whose files that deletes"):
+        with self.phase("Back, with the command of the package that this replaces"):
             self.root(f"flota upgrade --to {PREVIOUS}")
         self.check_version(PREVIOUS)
         with self.phase(f"The unchanged files, with {PREVIOUS}"):
@@ -188,8 +167,6 @@ class Story:
         risen = "journalctl --quiet --unit=flota --grep='all managers have this feature level' || true"
         with self.phase("The feature level rises", slowness=5):
             self.typed.say(f"  final after {wait('it is final', lambda: bool(self.everywhere(risen)), FINAL, 5):.0f} s")
-            implicit = ("shop_db.data-", "shop_cms.app-", "blog_journal.pages-")
-            self.wait_for_output(self.first, "flota volume ls -q", *implicit)
         with self.phase("The unchanged files, at the new feature level"):
             self.deploy()
 
@@ -200,62 +177,12 @@ class Story:
         self.check_version(NEXT)
 
     def replace_tasks(self) -> None:
-        self.typed.say("\n# Without a remedy, the next tasks get the files.")
+        self.typed.say("\n# The next tasks get the files.")
         names = ("shop_db", "shop_cms", "blog_journal")
         for name in names:
             self.root(f"flota service update --quiet --force {name}")
         self.wait_for_sites()
         self.check_files(*names)
-
-    def edit(self, name: str, words: str) -> None:
-        """Add the YAML that the service's step prints after these words to its Compose file."""
-        stack, _, key = name.partition("_")
-        service = self.projects[stack].services[key]
-        for added, value in YAML(typ="safe").load(self.printed(name, f"{words} `([^`]+)`")).items():
-            service[added] = service.get(added, []) + value if isinstance(value, list) else value
-
-    def printed(self, name: str, pattern: str) -> str:
-        if not (found := re.search(pattern, self.steps[name])):
-            raise Wrong(f"the step of {name} has no {pattern!r}")
-        return found[1]
-
-    def apply_remedies(self) -> None:
-        self.typed.say("\n# The remedies of the check, as printed.")
-        for name in ("shop_gallery", "shop_ledger"):
-            path = self.printed(name, r"bind source ([/\w]+)")
-            for node in self.nodes[1:]:
-                self.typed(node, f"mkdir -p {path}")
-            self.root(self.printed(name, "run: (flota .*)"))
-        self.edit("shop_catalog", "disposable, add")
-        self.edit("blog_wiki", "disposable, add")
-        forum = self.projects["blog"].services["forum"]
-        forum["volumes"] = [forum["volumes"][0] + self.printed("blog_forum", "add `([^`]+)` and a tmpfs at the folder")]
-        forum["tmpfs"] = [str(PurePosixPath(self.sites["blog_forum"].file).parent)]
-        for project in (self.projects["shop"], self.projects["blog"]):
-            project.write(self.first)
-            self.root(project.deploy)
-        for name in ("shop_catalog", "blog_forum"):
-            self.write(name, name)
-        self.wait_for_sites()
-        self.check_files(*self.sites)
-
-    def remove_saved_volumes(self) -> None:
-        for command in re.findall(
-            r"flota volume rm --node \w+ \S+\.saved-[-\w]+", self.root("flota status --all || true")
-        ):
-            self.root(command)
-        if self.everywhere(SAVED):
-            raise Wrong("flota status was to list each saved volume")
-        self.check_files(*self.sites)
-
-    def check_remedies(self) -> None:
-        self.typed.say("\n# The remedies allow a second replica, and the loss of the node with the bind sources.")
-        self.root("flota service scale --quiet shop_catalog=2 blog_wiki=2 blog_forum=2")
-        self.first.cut()
-        self.typed.until("the ledger answers", lambda: self.answer("shop_ledger") == "shop_ledger", LIMIT)
-        self.typed.until("the gallery answers", lambda: bool(self.answer("shop_gallery", "/etc/hostname")), LIMIT)
-        for name in ("blog_wiki", "blog_forum"):
-            self.typed.until(f"{name} answers", lambda name=name: self.answer(name, "/pages/index") == "index", LIMIT)
 
 
 def upgrade(typed: Typing, machines: Machines) -> None:
@@ -263,14 +190,10 @@ def upgrade(typed: Typing, machines: Machines) -> None:
     story = Story(typed, machines)
     story.form()
     story.furnish()
-    story.read_steps()
     story.upgrade()
     story.go_back()
     story.upgrade_again()
     story.become_final()
     story.upgrade_to_next()
     story.replace_tasks()
-    story.apply_remedies()
-    story.remove_saved_volumes()
-    story.check_remedies()
     typed.say("\n".join(["", *story.counts]))

@@ -1,6 +1,6 @@
 """Saves what ended tasks have written to their images' VOLUMEs, if no later task takes that over.
 
-Only tasks without implicit volumes need this: those under release 0.11.0, and one that was among several replicas.
+Only tasks without implicit volumes need this: those from before 0.12.0, and one that was among several replicas.
 """
 
 from collections.abc import Iterable

@@ -1,6 +1,6 @@
 """Lets a command of the Debian package go on after its own files are deleted, Python's standard library included.
 
-A removal of the package deletes them. So does a downgrade to 0.11.0, whose postinst keeps no version that is in use.
+A removal of the package deletes them, and an upgrade replaces them.
 """
 
 from flota.base.lazy_imports import resolve_lazy_imports

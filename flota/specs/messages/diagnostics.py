@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from flota.v1 import diagnostics_pb2 as api
 
 # In a whole message, these words precede the output. It is the only way to find the output in a text without a record:
-# a stored error, one of a worker of 0.11.0, or a text into which the leader has copied an error.
+# a stored error, or a text into which the leader has copied an error.
 BEFORE_OUTPUT = r"(?:exit code|ended with status) -?\d+: |its last output: "
 
 type Wording = Diagnostic | str
@@ -69,9 +69,9 @@ class Diagnostic:
         return api.Diagnostic(code=self.code, text=self.text, steps=steps, names=self.names, output=self.output)
 
     def for_any_release(self) -> api.Diagnostic | None:
-        """Return the record for a message that a manager of 0.11.0 may pass on, or None if the text says it all.
+        """Return the record to store or send beside the text, or None if the text says it all.
 
-        Such a manager redacts no record, so a message that quotes output gets none.
+        A message that quotes output gets none, so that the output is in one place only.
         """
         return self.to_message() if self.steps and not re.search(BEFORE_OUTPUT, str(self)) else None
 

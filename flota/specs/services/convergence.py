@@ -271,7 +271,7 @@ class Convergence:
         """Return the record of a text that may quote the rollout's message, with or without the way back."""
         message = read_field(self.rollout, "message")
         shorter = message.edited(lambda part: part.replace(way_back(self.service), ""))
-        # The message has no record if it quotes output, or comes from a leader of 0.11.0.
+        # The message has no record if it quotes output, or was stored before 0.12.0.
         return quoting(text, message, shorter, self._hint())
 
     def _count(self, progress: Progress) -> str:

@@ -2,7 +2,7 @@
 
 A task reports the directory of each VOLUME that the next one takes over. Its name is "volume:NAME" for an implicit
 volume (implicit.py), or for a named one that has received the files. It is "TASK-ID/volumes/NUMBER" for one of several
-replicas, and under release 0.11.0.
+replicas, and for a task from before release 0.12.0.
 
 See docs/reference/storage.md.
 """

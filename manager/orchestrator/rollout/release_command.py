@@ -147,7 +147,6 @@ def new_task(service: Service, world: World) -> Task:
         give_volumes(task, volumes)
         stay_with_replicas(task, world.tables)
     if is_new or task.runs_service_steps:
-        # A node of 0.11.0 fails a task that leaves files at a path that is named here.
         leave_image_volumes_out(task, service, unshared_paths(service, world.tables) if checks_files else ())
     del container.pre_start[:], container.post_start[:], container.pre_stop[:]
     if task.runs_service_steps:

@@ -25,19 +25,21 @@ _sym_db = _symbol_database.Default()
 from flota.v1 import diagnostics_pb2 as flota_dot_v1_dot_diagnostics__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/findings.proto\x12\x08\x66lota.v1\x1a\x1a\x66lota/v1/diagnostics.proto\"\xe1\x02\n\x07\x46inding\x12,\n\x08severity\x18\x01 \x01(\x0e\x32\x1a.flota.v1.Finding.Severity\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x0e\n\x06remedy\x18\x03 \x01(\t\x12(\n\x08location\x18\x04 \x01(\x0b\x32\x16.flota.v1.FileLocation\x12\x0f\n\x07service\x18\x05 \x01(\t\x12\x0f\n\x07summary\x18\x14 \x01(\t\x12\x0c\n\x04item\x18\x15 \x01(\t\x12\x0c\n\x04\x63ode\x18\x16 \x01(\t\x12(\n\ndiagnostic\x18\x17 \x01(\x0b\x32\x14.flota.v1.Diagnostic\"x\n\x08Severity\x12\x18\n\x14SEVERITY_UNSPECIFIED\x10\x00\x12\x11\n\rSEVERITY_HINT\x10\x01\x12\x11\n\rSEVERITY_NOTE\x10\x02\x12\x14\n\x10SEVERITY_WARNING\x10\x03\x12\x16\n\x12SEVERITY_DATA_LOSS\x10\x04\",\n\x08\x46indings\x12 \n\x05items\x18\x01 \x03(\x0b\x32\x11.flota.v1.Finding\"*\n\x0c\x46ileLocation\x12\x0c\n\x04\x66ile\x18\x01 \x01(\t\x12\x0c\n\x04line\x18\x02 \x01(\rb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/findings.proto\x12\x08\x66lota.v1\x1a\x1a\x66lota/v1/diagnostics.proto\"\xe5\x02\n\x07\x46inding\x12,\n\x08severity\x18\x01 \x01(\x0e\x32\x1a.flota.v1.Finding.Severity\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x0e\n\x06remedy\x18\x03 \x01(\t\x12(\n\x08location\x18\x04 \x01(\x0b\x32\x16.flota.v1.FileLocation\x12\x0f\n\x07service\x18\x05 \x01(\t\x12\x0f\n\x07summary\x18\x14 \x01(\t\x12\x0c\n\x04item\x18\x15 \x01(\t\x12\x0c\n\x04\x63ode\x18\x16 \x01(\t\x12(\n\ndiagnostic\x18\x17 \x01(\x0b\x32\x14.flota.v1.Diagnostic\"|\n\x08Severity\x12\x18\n\x14SEVERITY_UNSPECIFIED\x10\x00\x12\x11\n\rSEVERITY_HINT\x10\x01\x12\x11\n\rSEVERITY_NOTE\x10\x02\x12\x14\n\x10SEVERITY_WARNING\x10\x03\x12\x1a\n\x12SEVERITY_DATA_LOSS\x10\x04\x1a\x02\x08\x01\",\n\x08\x46indings\x12 \n\x05items\x18\x01 \x03(\x0b\x32\x11.flota.v1.Finding\"*\n\x0c\x46ileLocation\x12\x0c\n\x04\x66ile\x18\x01 \x01(\t\x12\x0c\n\x04line\x18\x02 \x01(\rb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'flota.v1.findings_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_FINDING_SEVERITY'].values_by_name["SEVERITY_DATA_LOSS"]._loaded_options = None
+  _globals['_FINDING_SEVERITY'].values_by_name["SEVERITY_DATA_LOSS"]._serialized_options = b'\010\001'
   _globals['_FINDING']._serialized_start=66
-  _globals['_FINDING']._serialized_end=419
+  _globals['_FINDING']._serialized_end=423
   _globals['_FINDING_SEVERITY']._serialized_start=299
-  _globals['_FINDING_SEVERITY']._serialized_end=419
-  _globals['_FINDINGS']._serialized_start=421
-  _globals['_FINDINGS']._serialized_end=465
-  _globals['_FILELOCATION']._serialized_start=467
-  _globals['_FILELOCATION']._serialized_end=509
+  _globals['_FINDING_SEVERITY']._serialized_end=423
+  _globals['_FINDINGS']._serialized_start=425
+  _globals['_FINDINGS']._serialized_end=469
+  _globals['_FILELOCATION']._serialized_start=471
+  _globals['_FILELOCATION']._serialized_end=513
 # @@protoc_insertion_point(module_scope)

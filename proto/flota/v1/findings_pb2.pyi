@@ -18,6 +18,11 @@ if sys.version_info >= (3, 11):
 else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
+if sys.version_info >= (3, 13):
+    from warnings import deprecated as _deprecated
+else:
+    from typing_extensions import deprecated as _deprecated
+
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
@@ -39,8 +44,10 @@ class Finding(_message.Message):
         SEVERITY_NOTE: Finding._Severity.ValueType  # 2
         """Harmless. Only the first deploy that has it shows it."""
         SEVERITY_WARNING: Finding._Severity.ValueType  # 3
-        SEVERITY_DATA_LOSS: Finding._Severity.ValueType  # 4
-        """Only from leaders before 0.12.0. A change that would lose data is refused."""
+        @_builtins.property
+        @_deprecated("""This enum value has been marked as deprecated using proto enum value options.""")
+        def SEVERITY_DATA_LOSS(self) -> Finding._Severity.ValueType:   # 4
+            """Only from leaders before 0.12.0. A change that would lose data is refused."""
 
     class Severity(_Severity, metaclass=_SeverityEnumTypeWrapper): ...
     SEVERITY_UNSPECIFIED: Finding.Severity.ValueType  # 0

@@ -2182,7 +2182,7 @@ class ListVolumesResponse(_message.Message):
 
     @_builtins.property
     def with_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Those of the volumes that have other files than their image's, or driver options. Nodes of 0.11.0 name none."""
+        """Those of the volumes that have other files than their image's, or driver options."""
 
     def __init__(
         self,

@@ -416,7 +416,7 @@ class SubscribeLogsRequest(_message.Message):
     OPTIONS_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
     blocks: _builtins.bool
-    """The subscriber also reads SubscribeLogsMessage.block and .progress. A leader below feature level 13 sends neither."""
+    """The subscriber also reads SubscribeLogsMessage.block and .progress."""
     @_builtins.property
     def selector(self) -> Global___LogSelector: ...
     @_builtins.property
@@ -515,15 +515,12 @@ class SubscriptionMessage(_message.Message):
     SELECTOR_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     CLOSE_FIELD_NUMBER: _builtins.int
-    BLOCKS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The same id may be sent again, with `resume`, after the worker's connection broke, or after it closed the
     subscription and there is more to follow. The worker then restarts the subscription with these options.
     """
     close: _builtins.bool
     """The subscriber has disconnected. Only the id is set."""
-    blocks: _builtins.bool
-    """Always set, for workers of 0.11.0: the leader reads PublishLogsMessage.block."""
     @_builtins.property
     def selector(self) -> Global___LogSelector: ...
     @_builtins.property
@@ -535,11 +532,10 @@ class SubscriptionMessage(_message.Message):
         selector: Global___LogSelector | None = ...,
         options: Global___LogOptions | None = ...,
         close: _builtins.bool = ...,
-        blocks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options", "selector", b"selector"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "close", b"close", "id", b"id", "options", b"options", "selector", b"selector"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["close", b"close", "id", b"id", "options", b"options", "selector", b"selector"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1863,7 +1863,7 @@ class InheritedVolumes(_message.Message):
     may_start_empty: _builtins.bool
     """The task may start on a node that lacks the files."""
     makes_volumes: _builtins.bool
-    """The node keeps the files in implicit volumes, and turns the directories into such. A node of 0.11.0 ignores it."""
+    """The node keeps the files in implicit volumes, and turns the directories into such. Unset before 0.12.0."""
     renewals: _builtins.int
     """Service.volume_renewals when the task was created."""
     keeps_shipped_files: _builtins.bool

@@ -878,8 +878,8 @@ class StackRevision(_message.Message):
 
     @_builtins.property
     def unapplied_keys(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The part of `unapplied` that `lists_keys` stands for. If 0.11.0 deploys unchanged specs, as after a downgrade, it
-        replaces `unapplied` in the newest revision, but keeps this field and that flag.
+        """The part of `unapplied` that `lists_keys` stands for. If 0.11.0 has deployed unchanged specs after a downgrade,
+        it has replaced `unapplied` in the newest revision, but kept this field and that flag.
         """
 
     @_builtins.property
@@ -2195,7 +2195,7 @@ class GetStackResponse(_message.Message):
     running: _builtins.bool
     """Whether a run is unfinished."""
     stores_origin: _builtins.bool
-    """Whether the managers would store the origin of a deploy."""
+    """Always set, for clients of 0.12.0: the managers store the origin of a deploy."""
     @_builtins.property
     def revisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoredRevision]:
         """The newest first."""

@@ -2649,8 +2649,8 @@ class TaskStatus(_message.Message):
 
     @_builtins.property
     def diagnostic(self) -> _diagnostics_pb2.Diagnostic:
-        """`error` as a record; most errors have none. A worker sends it with its output masked, because a manager of 0.11.0
-        would not redact it. The leader restores the output from `error` once all managers are newer.
+        """`error` as a record; most errors have none. A worker sends it with its output masked, and the leader restores
+        the output from `error`.
         """
 
     @_builtins.property

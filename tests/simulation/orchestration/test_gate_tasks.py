@@ -113,7 +113,7 @@ async def test_a_release_command_creates_a_new_volume_beside_the_replica(world) 
 
 
 @story(3)
-async def test_the_task_of_steps_gets_no_mount_for_whose_files_a_node_of_0_11_0_would_fail_it(world) -> None:
+async def test_the_task_of_steps_gets_no_mount_in_place_of_the_replicas_directory(world) -> None:
     await set_swarm(world)
     web = await running(world, 1)
     replica, service = copy.deepcopy(world.tasks(web.id)[0]), copy.deepcopy(world.store.services.get(web.id))

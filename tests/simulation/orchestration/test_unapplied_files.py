@@ -273,18 +273,3 @@ async def test_ignored_keys_stay_ignored_after_0_11_has_deployed_the_unchanged_f
         with pytest.raises(FlotaError, match="mac_address"):
             await limit_after(file(keys))
         assert await limit_after(file("cpu_quota: 50000")) == 5e8
-
-
-@on_virtual_time
-async def test_a_key_that_an_older_worker_would_ignore_is_refused():
-    def downgrade(tx):
-        node = copy.deepcopy(next(iter(tx.nodes)))
-        node.description.engine.version = "0.11.0"
-        tx.update(node)
-
-    async with swarm() as world:
-        await deploy(world, file("cgroup: host"))
-        await world.store.update(downgrade)
-        await deploy(world, file("cgroup: host", version=2))
-        with pytest.raises(FlotaError, match=r"needs flota 0\.12\.0 on all nodes"):
-            await deploy(world, file("cgroup: host, entrypoint: []"))

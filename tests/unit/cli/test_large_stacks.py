@@ -12,7 +12,7 @@ import pytest
 from flota.client.stacks import sending
 from flota.manager.access.owners import caller_of
 from flota.manager.control import stack_uploads
-from flota.manager.controllers.stacks import former_leaders, planning
+from flota.manager.controllers.stacks import planning
 from flota.manager.migrations import migrate
 from flota.manager.store import LocalProposer
 from flota.manager.store import store as storing
@@ -23,7 +23,6 @@ from flota.stacks.plan import Change, DeployPlan, Step
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.stack_pb2 import ApplyStackRequest, GetStackRequest
 from flota.v1.users_pb2 import Owner
-from tests.unit.cli.levels import set_level
 from tests.unit.cli.stack_calls import call, image, names, request
 from tests.unit.cli.stacks import deploy, write
 
@@ -161,27 +160,6 @@ def test_a_history_in_parts_equals_the_whole_one(swarm, flota, tmp_path, monkeyp
     assert [revision.HasField("compose") for revision in whole.revisions] == [True, False]
     monkeypatch.setattr("flota.manager.control.stacks._LARGE_REVISION", 0)
     assert asyncio.run(ask()) == whole
-
-
-def test_a_leader_of_0_11_0_gets_only_the_stacks_that_it_can_deploy(swarm, flota, tmp_path, monkeypatch):
-    monkeypatch.setattr(sending, "_FORMER_MAX_OBJECTS", 2)
-    leader = copy.deepcopy(swarm.cluster.node("m1"))
-    leader.description.engine.version = "0.11.0"
-    swarm.run(swarm.cluster.put(leader))
-    assert "needs flota 0.12.0 on the managers" in deploy(flota, write(tmp_path, services(2)), "-d").err
-    assert not names(swarm, "services")
-    assert deploy(flota, write(tmp_path, services(1)), "-d").status == 0
-
-
-def test_a_run_that_0_11_0_could_not_resume_waits_for_the_feature_level(swarm, flota, tmp_path, monkeypatch):
-    monkeypatch.setattr(former_leaders, "_ALWAYS_RESUMED", 0)
-    monkeypatch.setattr(former_leaders, "MAX_TRANSACTION_BYTES", 2000)
-    set_level(swarm, 13)
-    assert deploy(flota, write(tmp_path, services(1)), "-d").status == 0
-    assert "needs flota 0.12.0 on all managers" in deploy(flota, write(tmp_path, services(8)), "-d").err
-    assert len(names(swarm, "services")) == 1
-    set_level(swarm, 14)
-    assert deploy(flota, write(tmp_path, services(8)), "-d").status == 0
 
 
 def test_records_that_exceed_an_entry_are_stored_in_parts(swarm, flota, tmp_path, monkeypatch):

@@ -4,9 +4,7 @@ import copy
 import re
 import subprocess
 from pathlib import Path
-from types import SimpleNamespace
 
-import grpc
 import pytest
 
 from flota.client.session import Session
@@ -14,10 +12,7 @@ from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.specs.access.ownership import STACK
 from flota.specs.volumes.volume_labels import DATA_FOLDER
-from flota.stacks.model import Stack
-from flota.terminal.stacks.project_paths import to_replace
 from flota.v1.auth_pb2 import CALLER_USER
-from flota.v1.stack_pb2 import ProjectPaths
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
 from flota.v1.users_pb2 import User, UserRole
 from flota.v1.volume_transfers_pb2 import CheckTaskResponse
@@ -283,20 +278,6 @@ def test_only_a_node_that_has_had_the_folder_counts_while_it_is_down(site):
     site.change("w1", lambda node: setattr(node.status, "state", NodeState.NODE_STATE_DOWN))
     assert site.kinds(db="./data:/data", other="./new:/new") == [BIND] * 2
     assert site.created == [("w1", "data"), ("m1", "new")]
-
-
-def test_a_node_of_the_former_release_is_not_asked_to_create(site):
-    site.change("m1", lambda node: setattr(node.description.engine, "version", "0.11.0"))
-    follow(site.refusal(db="./data:/data"))
-    assert site.kinds(db="./data:/data") == [BIND]
-
-
-async def test_a_leader_of_the_former_release_keeps_bind_mounts():
-    async def unknown(request):
-        raise grpc.aio.AioRpcError(grpc.StatusCode.UNIMPLEMENTED, None, None)
-
-    session = SimpleNamespace(elsewhere=True, control=SimpleNamespace(PlanStackFolders=unknown))
-    assert await to_replace(session, Stack("shop"), ProjectPaths()) == {}
 
 
 def become_operator(site, monkeypatch):

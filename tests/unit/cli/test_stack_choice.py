@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from tests.needs import TOOLS
-from tests.unit.cli.levels import set_level
 from tests.unit.cli.stacks import UNCHANGED
 
 BOTH = ("-c", "compose.yaml", "-c", "compose.override.yaml")
@@ -111,13 +110,6 @@ def test_compose_file_does_not_replace_a_stacks_own_file(swarm, flota, deploy):
     Path(".env").write_text("COMPOSE_FILE=compose.override.yaml")
     deploy("-c", "production.yaml")
     assert (flota("stack", "deploy", "-d").status, stacks(swarm)) == (1, {"shop": "base"})
-
-
-def test_the_override_needs_flags_while_the_managers_cannot_record_the_choice(swarm, flota, deploy):
-    set_level(swarm, 13)
-    assert shlex.join(BOTH) in flota("stack", "deploy", "-d").err
-    deploy(*BOTH)
-    assert not swarm.cluster.store.stacks.by_name("shop").HasField("origin")
 
 
 def test_a_deployed_name_beats_the_variable(swarm, deploy):

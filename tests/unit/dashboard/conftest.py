@@ -145,10 +145,10 @@ class Site:
 
 
 def fail_with(monkeypatch: pytest.MonkeyPatch, site: Site, call: str, code: grpc.StatusCode) -> None:
-    """Make a call of the dashboard fail, as one does that an older leader lacks."""
+    """Make a call of the dashboard fail."""
 
     async def fail(_: object) -> None:
-        raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), "Method not found!")
+        raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), "it has failed")
 
     monkeypatch.setattr(site.cluster.session.control, call, fail)
 

@@ -3,7 +3,6 @@
 import copy
 import re
 
-import grpc
 import pytest
 
 from flota.dashboard.rendering.actions import JOBS
@@ -13,7 +12,7 @@ from flota.v1.following_pb2 import FollowStackRequest, SyncStackRequest
 from flota.v1.logs_pb2 import SubscribeLogsMessage
 from flota.v1.stack_pb2 import Release
 from tests.simulation.orchestration.followed import Servers
-from tests.unit.dashboard.conftest import Site, fail_with
+from tests.unit.dashboard.conftest import Site
 
 pytestmark = pytest.mark.slow
 
@@ -59,17 +58,6 @@ async def test_a_held_release_is_aborted_or_promoted(site: Site, button, image, 
     assert site.daemon.cluster.store.stacks.by_name("shop").release.state == Release.State.Value(f"STATE_{state}")
     # The leader updates its list of problems, which has such a button too, a moment later.
     await site.shows("/stacks/shop", "(?s)\\A(?!.*/promote)")
-
-
-async def test_a_release_can_be_aborted_while_the_leader_cannot_plan_that(site: Site, monkeypatch):
-    await site.deploy(file("web"))
-    await site.deploy(file("crash"), fails=True)
-    fail_with(monkeypatch, site, "PlanStackAbort", grpc.StatusCode.UNIMPLEMENTED)
-    question = await site.press("/stacks/shop", "Abort")
-    assert "removes those that the release has added" in question
-    await site.confirm(question)
-    await site.server.app[JOBS].of("stack shop").task
-    assert site.daemon.cluster.service("shop_web").spec.task.container.image.startswith("web")
 
 
 async def test_an_abort_shows_what_it_restores_and_removes_before_it_does(site: Site):

@@ -11,11 +11,10 @@ from flota.admin.upgrade import plan, run
 from flota.admin.upgrade.release_gap import gap_to
 from flota.cli.commands import setup, upgrade
 from flota.integrations.package_files import NOT_PACKAGED
-from flota.specs.features import LEVEL, OLDEST_LEVEL
+from flota.specs.features import OLDEST_LEVEL
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
 from flota.v1.upgrades_pb2 import NodeRelease
-from tests.unit.manager.volumes.objects import service
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +26,7 @@ def backups(monkeypatch, tmp_path):
     return tmp_path / "backups"
 
 
-def set_up(swarm, m1, w1, *, level=OLDEST_LEVEL, offered="0.12.0", w1_state=NodeState.NODE_STATE_READY):
+def set_up(swarm, m1, w1, *, level=OLDEST_LEVEL, offered="0.13.0", w1_state=NodeState.NODE_STATE_READY):
     swarm.run(swarm.cluster.add_node("w1", state=w1_state))
     for name, version in (("m1", m1), ("w1", w1)):
         node = copy.deepcopy(swarm.cluster.node(name))
@@ -41,13 +40,13 @@ def set_up(swarm, m1, w1, *, level=OLDEST_LEVEL, offered="0.12.0", w1_state=Node
 @pytest.mark.parametrize(
     ("m1", "w1", "level", "target", "refusal"),
     [
-        ("0.10.0", "0.10.0", 12, "0.12.0", "flota 0.12.0 cannot run beside w1 (0.10.0), m1 (0.10.0)"),
-        ("0.11.0", "0.10.0", 13, "0.12.0", "cannot run beside w1 (0.10.0)\n"),
-        ("0.11.0", "0.11.0", 12, "0.12.0", "the upgrade to 0.11.0 has not taken effect yet"),
-        ("0.11.0", "0.12.0", 13, "0.10.0", "the oldest that can is 0.11.0"),
-        ("0.10.0", "0.10.0", 12, "0.11.0", ""),
+        ("0.11.0", "0.11.0", 13, "0.13.0", "flota 0.13.0 cannot run beside w1 (0.11.0), m1 (0.11.0)"),
+        ("0.12.0", "0.11.0", 14, "0.13.0", "cannot run beside w1 (0.11.0)\n"),
+        ("0.12.0", "0.12.0", 13, "0.13.0", "the upgrade to 0.12.0 has not taken effect yet"),
+        ("0.12.0", "0.13.0", 14, "0.11.0", "the oldest that can is 0.12.0"),
         ("0.11.0", "0.11.0", 13, "0.12.0", ""),
-        ("0.12.0", "0.12.0", 13, "0.11.0", ""),
+        ("0.12.0", "0.12.0", 14, "0.13.0", ""),
+        ("0.13.0", "0.13.0", 14, "0.12.0", ""),
     ],
 )
 def test_only_a_neighbouring_release_is_installed(swarm, flota, backups, m1, w1, level, target, refusal):
@@ -60,55 +59,55 @@ def test_only_a_neighbouring_release_is_installed(swarm, flota, backups, m1, w1,
 
 
 def test_a_node_that_the_leader_refuses_is_left_out(swarm, flota):
-    set_up(swarm, "0.11.0", "0.10.0", w1_state=NodeState.NODE_STATE_DISCONNECTED)
-    assert "w1 is left out: it is disconnected, with flota 0.10.0" in flota("upgrade", "--to", "0.12.0").err
-    assert swarm.upgrades.running["m1"] == "0.12.0"
+    set_up(swarm, "0.12.0", "0.11.0", w1_state=NodeState.NODE_STATE_DISCONNECTED)
+    assert "w1 is left out: it is disconnected, with flota 0.11.0" in flota("upgrade", "--to", "0.13.0").err
+    assert swarm.upgrades.running["m1"] == "0.13.0"
 
 
 @pytest.mark.needs("git")
 def test_the_printed_commands_fetch_the_release_in_between(swarm, flota, tmp_path):
-    set_up(swarm, "0.10.0", "0.10.0", level=12)
+    set_up(swarm, "0.11.0", "0.11.0", level=13)
     clone, checkout, step, stop, install = (
-        line.strip() for line in flota("upgrade", "--to", "0.12.0").err.splitlines() if line.startswith("  ")
+        line.strip() for line in flota("upgrade", "--to", "0.13.0").err.splitlines() if line.startswith("  ")
     )
     assert str(sources.FLOTA.parent) in clone
     subprocess.run(f"{clone} && {checkout} && test -x {step.split()[0]}", shell=True, cwd=tmp_path, check=True)
-    assert 'version = "0.11.0"' in (tmp_path / "flota-0.11.0/pyproject.toml").read_text()
-    assert step.endswith(" upgrade --to 0.11.0")
-    assert (stop, install) == ("systemctl stop flota-handover flota", "apt install flota=0.12.0")
+    assert 'version = "0.12.0"' in (tmp_path / "flota-0.12.0/pyproject.toml").read_text()
+    assert step.endswith(" upgrade --to 0.12.0")
+    assert (stop, install) == ("systemctl stop flota-handover flota", "apt install flota=0.13.0")
 
 
 @pytest.mark.parametrize(
     ("errors", "skipped", "apt"),
     [
         ((NOT_PACKAGED, NOT_PACKAGED), "w1, w2", ""),
-        (("", NOT_PACKAGED), "w2", "apt install flota=0.12.0"),
-        (("", ""), "", "apt install flota=0.12.0"),
-        (("it has not answered", "it has not answered"), "", "apt install ./flota_0.12.0_"),
+        (("", NOT_PACKAGED), "w2", "apt install flota=0.13.0"),
+        (("", ""), "", "apt install flota=0.13.0"),
+        (("it has not answered", "it has not answered"), "", "apt install ./flota_0.13.0_"),
     ],
 )
 def test_the_printed_commands_suit_the_way_each_node_was_installed(errors, skipped, apt):
     releases = {
-        name: NodeRelease(error=error) if error else NodeRelease(running="0.10.0", offered="0.12.0")
+        name: NodeRelease(error=error) if error else NodeRelease(running="0.11.0", offered="0.13.0")
         for name, error in zip(("w1", "w2"), errors, strict=True)
     }
     nodes = [
-        Node(id=name, description={"engine": {"version": "0.10.0"}}, status={"state": NodeState.NODE_STATE_READY})
+        Node(id=name, description={"engine": {"version": "0.11.0"}}, status={"state": NodeState.NODE_STATE_READY})
         for name in releases
     ]
-    refusal = "\n".join(gap_to("0.12.0", plan.Snapshot(nodes, releases), "").refusal)
+    refusal = "\n".join(gap_to("0.13.0", plan.Snapshot(nodes, releases), "").refusal)
     assert apt in refusal
-    assert ("apt install" in refusal, "upgrade --to 0.11.0" in refusal) == (bool(apt),) * 2
-    for step in (f"skips {skipped},", "pip install git+FLOTA_URL@8f9f95b && flota setup", f"0.12.0 on {skipped},"):
+    assert ("apt install" in refusal, "upgrade --to 0.12.0" in refusal) == (bool(apt),) * 2
+    for step in (f"skips {skipped},", "pip install git+FLOTA_URL@2c7af40 && flota setup", f"0.13.0 on {skipped},"):
         assert (step in refusal) == bool(skipped)
 
 
 @pytest.mark.parametrize(
     ("daemon", "is_in_swarm", "is_refused"),
     [
-        ((0, "0.10.0\n"), True, True),
-        ((0, "0.10.0\n"), False, False),
-        ((0, "0.11.0\n"), True, False),
+        ((0, "0.11.0\n"), True, True),
+        ((0, "0.11.0\n"), False, False),
+        ((0, "0.12.0\n"), True, False),
         ((1, ""), True, False),
     ],
 )
@@ -122,20 +121,4 @@ def test_setup_does_not_replace_a_running_daemon_that_is_too_old(
     monkeypatch.setattr(installation, "place", lambda program: placed.append(program) or [])
     monkeypatch.setattr(installation, "run", lambda command: daemon if "version" in command else (0, ""))
     done = flota("setup")
-    assert (done.status, not placed, "cannot run beside this node's 0.10.0" in done.err) == (is_refused,) * 3
-
-
-def test_the_check_names_the_services_that_block_a_failover(swarm, flota):
-    set_up(swarm, "0.11.0", "0.11.0")
-    copied = "data,copies=2,on-loss=copy"
-    disposable = service("cache", f"other-{copied}", "/srv", spec__lost_after__duration=15)
-    for one in (service("db", copied, "/srv"), service("web", "data,ro", "/etc/localtime"), disposable):
-        swarm.run(swarm.cluster.put(one))
-    [warning] = flota("upgrade", "--check").err.splitlines()
-    assert "volume data does not fail over to its copy, because service db also needs bind source /srv" in warning
-
-
-def test_the_check_has_no_steps_for_a_swarm_whose_upgrade_is_final(swarm, flota):
-    set_up(swarm, "0.12.0", "0.12.0", level=LEVEL)
-    swarm.run(swarm.cluster.put(service("db", "data,copies=2,on-loss=copy", "/srv")))
-    assert flota("upgrade", "--check").err == ""
+    assert (done.status, not placed, "cannot run beside this node's 0.11.0" in done.err) == (is_refused,) * 3

@@ -120,14 +120,10 @@ async def test_the_plan_of_a_sync_has_the_owners_rights_and_hides_its_values_fro
         await plan_for("bea", "blog")
 
 
-async def test_a_sync_asks_without_a_plan_only_if_the_leader_lacks_the_call(site: Site, git, monkeypatch) -> None:
+async def test_a_sync_whose_plan_fails_cannot_be_confirmed(site: Site, git, monkeypatch) -> None:
     await follow(site)
     fail_with(monkeypatch, site, "PlanStackSync", grpc.StatusCode.FAILED_PRECONDITION)
     assert 'name="confirmed"' not in await site.post("/stacks/shop/sync")
-    fail_with(monkeypatch, site, "PlanStackSync", grpc.StatusCode.UNIMPLEMENTED)
-    question = await site.post("/stacks/shop/sync")
-    assert "may remove" in question
-    assert "is being synced" in await site.confirm(question)
 
 
 async def test_only_those_who_may_deploy_get_the_form(routed: Site) -> None:

@@ -32,7 +32,7 @@ async def test_a_join_through_a_manager_that_is_too_old_is_refused_and_creates_n
     if not is_too_old:
         control_pb2_grpc.add_ControlServicer_to_server(control_pb2_grpc.ControlServicer(), server)
     await server.start()
-    refused = pytest.raises(FailedPrecondition, match=r"nothing was changed.*flota upgrade --to 0\.11\.0")
+    refused = pytest.raises(FailedPrecondition, match=r"nothing was changed.*flota upgrade --to 0\.12\.0")
     try:
         with refused if is_too_old else nullcontext():
             await request_certificate(root.join_tokens.worker, [address])

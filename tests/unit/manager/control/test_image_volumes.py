@@ -5,7 +5,6 @@ from contextlib import nullcontext
 
 import pytest
 
-from flota.admin.upgrade.user_steps import user_steps
 from flota.manager.control.services import findings_of, update_as_requested
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.findings import interruptions
@@ -20,7 +19,7 @@ from flota.stacks.model import StackState
 from flota.stacks.plan import DeployPlan
 from flota.stacks.translation.names import IMAGE
 from flota.v1.control_pb2 import UpdateServiceRequest
-from flota.v1.objects_pb2 import Service, Task
+from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import SOURCE_FAULT_FILES_AT_RISK
 from flota.v1.stack_pb2 import DeployInput
 from tests.unit.manager.control.users import act_as, copy, spec
@@ -201,16 +200,6 @@ async def test_a_rollback_by_hand_names_the_files_that_the_update_has_replaced(s
     assert ("in volume aside" in await request(swarm, rollback="ROLLBACK_PREVIOUS")) == bool(replaced)
 
 
-async def test_a_node_of_0_11_0_takes_no_new_image(swarm):
-    node = copy(swarm.cluster.node("m1"))
-    node.description.engine.version = "0.11.0"
-    await swarm.cluster.put(node)
-    await swarm.create("", "db", text())
-    await start(swarm)
-    with refused("are upgraded"):
-        await update(swarm, text(NEW_IMAGE))
-
-
 @pytest.mark.parametrize(("directory", "words"), [(IMPLICIT, ""), ("", "a second replica")])
 async def test_a_cache_gets_a_second_replica_if_its_files_stay_in_a_volume(swarm, directory, words):
     await swarm.create("", "db", text())
@@ -303,12 +292,3 @@ async def test_drift_is_not_undone_if_that_loses_files(swarm, after, words, hold
         pytest.raises(ShownInPlan, match=words) if holds_files else nullcontext(),
     ):
         await admit_in_steps(Stage.PLAN, Proposal(await op.trial(), op, origin, [Change(before, after)], plan=plan))
-
-
-def test_the_check_before_an_upgrade_names_a_volume_whose_writes_will_be_kept():
-    specs = {"one": text(), "two": text(rest=TWO_REPLICAS), "unnamed": text(mount=UNNAMED)}
-    listed = [Service(id=name, spec=spec(name, given)) for name, given in specs.items()]
-    status = {"container": {"unmounted_volumes": ["/db/data", "/tmp"]}}
-    tasks = [Task(service_id=name, slot=1, desired_state="TASK_STATE_RUNNING", status=status) for name in specs]
-    [line] = user_steps(listed, tasks, [])
-    assert ("service one " in line, "`volumes: [/db/data]`" in line) == (True, True)

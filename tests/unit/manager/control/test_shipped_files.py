@@ -1,17 +1,10 @@
 """Which services keep their writes to shipped files, and the changes that are refused for them."""
 
-import ast
 from contextlib import nullcontext
-from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-import flota.manager
-import flota.specs
-import flota.stacks
-import flota.worker
-from flota.admin.upgrade.user_steps import user_steps
 from flota.manager.findings.data import restored_files
 from flota.manager.operations.admission.image_volumes import FilesAtRisk
 from flota.manager.operations.services import services
@@ -138,35 +131,3 @@ def test_a_given_up_volume_is_named_if_it_does_not_return(wanted, went_back, is_
     service = Service(spec=spec("web", wanted), went_back=went_back, given_up_volumes={"/app": "former"})
     tables = Mock(**{"nodes.by.return_value": [Node()], "tasks.by.return_value": []})
     assert any("stay in volume former" in one for one in restored_files(tables, service, service)) == is_named
-
-
-@pytest.mark.parametrize(
-    ("rest", "written", "is_named"),
-    [
-        ("", ["/app"], True),
-        ("", [], False),
-        (TWO, ["/app"], False),
-        (START_FIRST, ["/app"], False),
-        (CACHE, ["/app"], False),
-    ],
-)
-def test_an_upgrade_names_the_single_replicas_that_have_written(rest, written, is_named):
-    service = Service(id="s", spec=spec("web", text(rest=rest)))
-    status = {"container": {"written_paths": written}}
-    task = Task(service_id="s", slot=1, desired_state="TASK_STATE_RUNNING", status=status)
-    said = " ".join(user_steps([service], [task], []))
-    assert ("web has written to its shipped files at /app" in said, "lost_after: 15s" in said) == (is_named, is_named)
-
-
-def test_no_finding_has_the_severity_of_data_loss():
-    """Such a change is refused instead. The severity remains for the findings of an earlier leader."""
-    tops = {Path(one.__file__).parent for one in (flota.manager, flota.specs, flota.stacks, flota.worker)}
-    texts = {file: file.read_text() for top in tops for file in top.rglob("*.py")}
-    users = {
-        file.name
-        for file, source in texts.items()
-        if "DATA_LOSS" in source
-        for node in ast.walk(ast.parse(source))
-        if isinstance(node, ast.Attribute) and node.attr.endswith("DATA_LOSS") and "grpc" not in ast.unparse(node)
-    }
-    assert users == {"findings.py"}

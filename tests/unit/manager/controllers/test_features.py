@@ -70,7 +70,7 @@ async def test_a_node_with_a_lower_feature_level_cannot_join_as_a_manager() -> N
             await service.Join(request, context)
 
 
-@pytest.mark.parametrize(("version", "level"), [("0.1.0", 3), ("0.11.0", 13), ("0.11.0+1", 13), ("0.12.0", LEVEL)])
+@pytest.mark.parametrize(("version", "level"), [("0.1.0", 3), ("0.12.0", 14), ("0.12.0+1", 14), ("0.13.0", LEVEL)])
 def test_a_node_supports_the_features_of_its_release(version, level):
     node = Node()
     node.description.engine.version = version

@@ -18,13 +18,13 @@ def running(version, **fields):
     return NodeDescription(hostname="w1", engine={"version": version}, **fields)
 
 
-@pytest.mark.parametrize("version", ["0.11.0", "0.12.0", "1.0.0"])
+@pytest.mark.parametrize("version", ["0.12.0", "0.13.0", "1.0.0"])
 async def test_a_neighbouring_or_later_release_gets_a_session(swarm, version):
     await (await swarm.node("w1")).connect(running(version))
     assert swarm.store.nodes.get("w1").status.state == READY
 
 
-@pytest.mark.parametrize("version", ["0.1.0", "0.10.0"])
+@pytest.mark.parametrize("version", ["0.1.0", "0.11.0"])
 async def test_an_older_release_is_refused_and_keeps_its_volumes_until_it_is_upgraded(swarm, version):
     agent = await swarm.node("w1")
     with pytest.raises(FailedPrecondition, match=f"flota {version} is too old.*systemctl stop flota-handover flota"):
@@ -34,7 +34,7 @@ async def test_an_older_release_is_refused_and_keeps_its_volumes_until_it_is_upg
     assert swarm.store.nodes.get("w1").description.engine.version == version
     group = Group(Service(), 1, Mount(volume_on_loss=OnLoss.ON_LOSS_COPY), (VolumeHome(node_id="w1"),))
     assert awaits_daemon(group, swarm.store)
-    await agent.connect(running("0.12.0"))
+    await agent.connect(running("0.13.0"))
     assert swarm.store.nodes.get("w1").status.state == READY
 
 

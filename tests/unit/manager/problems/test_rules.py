@@ -353,6 +353,8 @@ async def test_a_port_that_a_firewall_denies_is_advice(swarm, port, count, code,
     denied = 'firewall: "ufw" first: 81 last: 5432 interface: "eth0" addresses: "203.0.113.1" admits_some: true'
     await swarm.change(swarm.node("m1"), f'description {{ {field} {{ {denied} }} data_path_address: "100.64.0.1" }}')
     await swarm.change(swarm.service("web"), f"endpoint {{ ports {{ {port} }} }}")
+    if "allow" not in port:
+        await swarm.change(swarm.store.cluster, "firewall_exemptions { ports { first: 80 last: 5432 } }")
     text = f"advice: service web: published port 5432/tcp {state}"
     assert [line.partition(" → ")[0] for line in await swarm.said(code)] == [text] * count
 

@@ -74,7 +74,7 @@ async def test_a_manager_that_is_too_old_is_not_heard_and_not_told_that_it_was_r
     await call.write(
         RaftBatch(messages=[heartbeat], sender=Member(raft_id=PEER, node_id="m2"), feature_level=OLDEST_LEVEL - 1)
     )
-    assert "a manager needs flota 0.11.0 or later" in await call.details()
+    assert "a manager needs flota 0.12.0 or later" in await call.details()
     assert first.node.raft.term < 1000
 
 
@@ -89,7 +89,7 @@ async def test_a_manager_that_is_too_old_is_named_until_it_is_upgraded(machines)
         for level in (OLDEST_LEVEL - 1, OLDEST_LEVEL):
             call = RaftTransportStub(channel).Stream([RaftBatch(messages=[hello], sender=sender, feature_level=level)])
             await call.code()
-            is_named = "refused because its flota is before 0.11.0" in str(first.node.quorum.error())
+            is_named = "refused because its flota is before 0.12.0" in str(first.node.quorum.error())
             assert is_named == (level < OLDEST_LEVEL)
 
 

@@ -389,10 +389,7 @@ def test_large_events_are_kept_only_up_to_a_size() -> None:
     assert [event.index for event in kept] == list(range(hub.complete_since + 1, 101))
 
 
-@pytest.mark.parametrize(("level", "is_compressed"), [(13, False), (14, True)])
-async def test_a_stacks_run_may_exceed_the_limit_and_is_compressed_once_all_managers_can_read_that(
-    level: int, is_compressed: bool
-) -> None:
+async def test_a_stacks_run_may_exceed_the_limit_and_is_compressed() -> None:
     store, entries = Store(), []
 
     class Recording(LocalProposer):
@@ -401,15 +398,11 @@ async def test_a_stacks_run_may_exceed_the_limit_and_is_compressed_once_all_mana
             return await super().propose(data)
 
     Recording(store)
-    await store.update(lambda tx: tx.create(Cluster(id="c", feature_level=level)))
+    await store.update(lambda tx: tx.create(Cluster(id="c", feature_level=14)))
     names = [f"shop_{number:060}" for number in range(30_000)]
     await store.update(lambda tx: tx.create(StackRun(id="r", pending_services=names)))
-    assert (len(entries[-1]) < 1_500_000, store.stack_runs.get("r").pending_services) == (is_compressed, names)
+    assert (len(entries[-1]) < 1_500_000, store.stack_runs.get("r").pending_services) == (True, names)
     large = StackBatch(id="b", changes=[{"revision": os.urandom(8 << 20)}])
-    if not is_compressed:
-        with pytest.raises(TransactionTooLarge, match="a log entry of"):
-            await store.update(lambda tx: tx.create(large))
-        return
     await store.update(lambda tx: tx.create(large))
     assert max(map(len, entries)) < 1_500_000
     assert [batch.changes for batch in store.stack_batches] == [large.changes]

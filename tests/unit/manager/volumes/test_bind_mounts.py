@@ -241,7 +241,6 @@ async def test_a_home_is_stored_when_it_becomes_known(expected, given, monkeypat
     always_together=("b", writer("b", slot=2, id="second")),
     never_started_there=("b", writer("c", ASSIGNED, slot=2, id="second")),
     other_path_there=("b", task("c", of=service("db", "/opt", replicas=2), slot=2, id="second")),
-    before_the_feature_level=("b", writer("c", slot=2, id="second"), cluster(feature_level=13)),
 )
 @on_virtual_time
 async def test_replicas_that_a_drain_has_gathered_get_no_home(expected, given):

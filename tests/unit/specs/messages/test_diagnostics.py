@@ -18,7 +18,6 @@ from flota.specs.messages.status_phrases import diagnostic_of_status
 from flota.stacks.hidden_output import without_output
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import ListTasksResponse
-from flota.v1.objects_pb2 import Cluster
 from flota.worker.runtime.container import BadContainer
 from flota.worker.runtime.execution.processes import Completed
 from tests.unit.manager.access.team import VIEWER
@@ -67,17 +66,16 @@ async def test_redaction_clears_the_output_of_a_record_even_if_it_is_outdated(st
     assert (CANARY.encode() in (await shown_to_caller(response)).SerializeToString()) == is_shown
 
 
-@pytest.mark.parametrize(("level", "output"), [(13, ""), (14, CANARY)])
 @virtual
-async def test_a_manager_of_0_11_0_never_gets_output_in_a_record(level, output):
+async def test_the_leader_restores_the_output_that_a_worker_has_masked():
     life = Life(Node(health=lambda: Completed(127, CANARY)), task_with(health(interval=1, retries=1)))
     await life.until("FAILED")
     status = life.controller.status
     assert f"exit code 127: {CANARY} (flota's HTTP check" in status.error
     assert status.diagnostic.steps
     assert CANARY not in str(status.diagnostic)
-    complete_diagnostic(status, Cluster(feature_level=level))
-    assert status.diagnostic.output == diagnostic_of_status(status).output == output
+    complete_diagnostic(status)
+    assert status.diagnostic.output == diagnostic_of_status(status).output == CANARY
 
 
 @virtual
@@ -89,7 +87,7 @@ async def test_a_spared_writer_has_its_output_only_in_the_field_that_is_masked()
     status = life.controller.status
     assert status.error.endswith(f"exit code 1: {CANARY}; it keeps running, as it may be setting up its volume")
     assert CANARY not in str(status.diagnostic)
-    complete_diagnostic(status, Cluster(feature_level=14))
+    complete_diagnostic(status)
     record = diagnostic_of_status(status)
     assert (record.code, record.output) == (Reason.EXPLAINED, CANARY)
 

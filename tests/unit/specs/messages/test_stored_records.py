@@ -70,7 +70,6 @@ def test_a_record_has_the_steps_of_its_string_and_never_its_output(kind, name):
     for wording in WITH_OUTPUT.values():
         assert stored(ADVICE) == ADVICE
         assert stored(wording) == Diagnostic(str(wording))
-        # A manager of 0.11.0 redacts only the string.
         assert [field.name for field, _ in message.ListFields()] == [name]
         hide_output(message, lambda stack: False)
         assert CANARY.encode() not in message.SerializeToString()
