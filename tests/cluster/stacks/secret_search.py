@@ -7,6 +7,7 @@ import urllib.error
 import urllib.request
 import zlib
 from collections.abc import Iterator, Sequence
+from compression import zstd
 from contextlib import suppress
 from pathlib import Path
 
@@ -62,6 +63,8 @@ def _leaves(message: Message) -> Iterator[bytes]:
             elif isinstance(part, bytes):
                 with suppress(zlib.error):
                     yield zlib.decompress(part)
+                with suppress(zstd.ZstdError):
+                    yield zstd.decompress(part)
 
 
 def api_answers(manager: LabNode, certificates: Path, tasks: Sequence[Task]) -> dict[str, bytes]:

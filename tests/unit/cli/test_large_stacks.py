@@ -188,7 +188,7 @@ def test_specs_that_no_revision_could_hold_are_refused(swarm, flota, tmp_path, m
 
 @pytest.mark.slow
 def test_a_revision_may_be_larger_than_a_config(swarm, flota, tmp_path):
-    # zlib cannot find the copies of this value, so it would need 1.3 MB.
+    # The copies of this value have 2.4 MB.
     value = random.Random(1).randbytes(50_000).hex()
     for version in "12":
         done = deploy(flota, write(tmp_path, services(24, f"image: 'x:{version}', environment: {{A: v{value}}}")), "-d")
