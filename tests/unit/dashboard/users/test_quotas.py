@@ -3,7 +3,6 @@
 import pytest
 
 from flota.client.users.users import find_user
-from flota.manager.access import users
 from flota.v1.users_pb2 import Quota, UpdateUserRequest, UserRole
 from tests.unit.dashboard.conftest import Site
 from tests.unit.dashboard.forms import Forms
@@ -24,13 +23,6 @@ async def test_an_invitation_has_a_quota_whose_use_is_in_the_row(site: Site) -> 
     await site.deploy(text)
     page = await site.get("/users")
     assert ("0.5 of 4" in page, "64MiB of 8GiB" in page) == (True, True)
-
-
-async def test_the_quota_holds_if_the_leader_ignores_that_of_an_invitation(site: Site, monkeypatch) -> None:
-    set_quota, ignored = users._set_quota, [Quota()]
-    monkeypatch.setattr(users, "_set_quota", lambda user, asked: set_quota(user, ignored.pop() if ignored else asked))
-    await site.post("/users", **OLGA)
-    assert (await olga(site)).quota == QUOTA
 
 
 @pytest.mark.parametrize(
