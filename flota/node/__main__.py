@@ -5,10 +5,13 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from flota.node.daemon import DaemonOptions, run
-from flota.node.options import parse_image_disk
-from flota.node.paths import CannotStart
-from flota.node.prefork import load
+from flota.base.processes.own_memory import lasting_objects
+
+with lasting_objects():
+    from flota.node.daemon import DaemonOptions, run
+    from flota.node.options import parse_image_disk
+    from flota.node.paths import CannotStart
+    from flota.node.prefork import load
 
 
 def prepare() -> None:

@@ -289,6 +289,7 @@ def _serve(requests: socket.socket) -> None:
         importlib.import_module(library)
     resolve_lazy_imports()
     importlib.import_module("flota.node.__main__").prepare()
+    _compile_seccomp_filter_once()
     gc.freeze()
     events = select.poll()
     events.register(requests, select.POLLIN)
@@ -319,6 +320,18 @@ def _serve(requests: socket.socket) -> None:
             handle = linux_calls.pidfd_open(pid)
             running[handle] = pid, status
             events.register(handle, select.POLLIN)
+
+
+def _compile_seccomp_filter_once() -> None:
+    """Let forked workers inherit the default filter, which would take a sixth of each one's start."""
+    from flota.worker.runtime import machine
+    from flota.worker.runtime.security import capabilities, libseccomp, seccomp
+
+    compile_profile = libseccomp.compile_profile
+    default = seccomp.profile(capabilities.effective((), (), machine._capabilities()), os.uname().machine)
+    with suppress(OSError):
+        compiled = compile_profile(default)
+        libseccomp.compile_profile = lambda profile: compiled if profile == default else compile_profile(profile)
 
 
 def _fork(request: dict[str, Any]) -> int | None:

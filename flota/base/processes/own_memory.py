@@ -65,6 +65,20 @@ def _count_reusing(change: int) -> None:
         _libc.mallopt(_M_TRIM_THRESHOLD, _REUSING_TRIM_THRESHOLD if _reusing else _TRIM_THRESHOLD)
 
 
+@contextmanager
+def lasting_objects() -> Iterator[None]:
+    """Pause the garbage collector during imports, and then exclude all existing objects from it.
+
+    Imports leave almost no garbage, and searching for it would take an eighth of their time.
+    """
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 def shorten_garbage_collection() -> None:
     """Tune the garbage collector so that a process with a million objects never pauses for an election timeout.
 

@@ -40,3 +40,24 @@ def test_set_command_line_replaces_the_original() -> None:
 
 def test_the_directory_is_omitted_when_the_command_line_does_not_fit() -> None:
     assert shown() == str(["python", "-m", "flota.manager"])
+
+
+IMPORTS = """
+import gc, weakref
+from flota.base.processes.own_memory import lasting_objects
+
+class Cycle:
+    def __init__(self): self.itself = self
+
+collections = gc.get_stats()
+with lasting_objects():
+    import asyncio
+    assert gc.get_stats() == collections
+later = weakref.ref(Cycle())
+many = [[] for _ in range(100_000)]
+assert later() is None
+"""
+
+
+def test_the_collector_pauses_during_imports_and_collects_later_garbage() -> None:
+    subprocess.run([sys.executable, "-c", IMPORTS], timeout=60, check=True)
