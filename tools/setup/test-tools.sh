@@ -1,5 +1,7 @@
 #!/usr/bin/env bash
 # Install or download the programs that tests run (tests/needs.py). Needs root; skips steps that are already done.
+#   tools/setup/test-tools.sh [--pinned]     --pinned: only what the gate's tests run
+# Each program has an exact version, or comes from a stable release of Debian. Only the newest HAProxy has neither.
 # An unavailable program is not an error here: its tests are skipped locally, and fail in CI.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -7,23 +9,24 @@ say() { printf '\033[2m· %s\033[0m\n' "$*"; }
 
 # Programs that Debian 12 lacks, such as the newest Docker client, buildx and Compose v2.
 fetch_conda() {  # FOLDER PROGRAM PACKAGE…: the packages are installed in .cache/FOLDER
-  [ ! -x ".cache/$1/bin/$2" ] && command -v micromamba >/dev/null || return 0
+  [ "$(cat ".cache/$1/pins" 2>/dev/null)" != "${*:3}" ] && command -v micromamba >/dev/null || return 0
   say "fetching ${*:3} of conda-forge, for tests"
+  rm -rf ".cache/$1"
   micromamba create --quiet --yes --prefix "$PWD/.cache/$1" --channel conda-forge --override-channels "${@:3}" \
-    >/dev/null 2>&1 || say "$2 is unavailable"
+    >/dev/null 2>&1 && echo "${*:3}" >".cache/$1/pins" || say "$2 is unavailable"
 }
 # These are fetched while apt runs.
 {
-  fetch_conda buildx docker-buildx docker-cli=29.5 docker-buildx=0.34
-  fetch_conda traefik traefik traefik=3.7
+  fetch_conda buildx docker-buildx docker-cli=29.5.2 docker-buildx=0.34.1
+  fetch_conda traefik traefik traefik=3.7.1
   # Debian 12's rclone cannot serve S3.
-  fetch_conda rclone rclone rclone
-  fetch_conda oauth2-proxy oauth2-proxy oauth2-proxy=7
-  fetch_conda cosign cosign cosign=3.0
-  fetch_conda sops sops go-sops
-  fetch_conda compose docker-compose docker-compose
+  fetch_conda rclone rclone rclone=1.73.3
+  fetch_conda oauth2-proxy oauth2-proxy oauth2-proxy=7.15.1
+  fetch_conda cosign cosign cosign=3.0.4
+  fetch_conda sops sops go-sops=3.13.1
+  fetch_conda compose docker-compose docker-compose=5.5.1
   # The version of stacks/examples/postgres.
-  fetch_conda postgres postgres postgresql=17
+  fetch_conda postgres postgres postgresql=17.10
 } &
 trap wait EXIT
 
@@ -58,8 +61,9 @@ haproxy=(/usr/sbin/haproxy haproxy libcrypt1 libgcc-s1 libjemalloc2 liblua5.4-0 
   libpcre2-8-0 libssl3t64 libstdc++6 libzstd1 zlib1g)
 [ -x .cache/haproxy-13/haproxy ] || tools/setup/debian-13.sh "$PWD/.cache/haproxy-13" "${haproxy[@]}" >/dev/null 2>&1 \
   || say "Debian 13's haproxy is unavailable"
-[ -x .cache/haproxy-newest/haproxy ] || DEBIAN_SUITE="sid experimental" tools/setup/debian-13.sh "$PWD/.cache/haproxy-newest" \
-  "${haproxy[@]}" >/dev/null 2>&1 || say "Debian's newest haproxy is unavailable"
+[ "${1-}" = --pinned ] || [ -x .cache/haproxy-newest/haproxy ] \
+  || DEBIAN_SUITE="sid experimental" tools/setup/debian-13.sh "$PWD/.cache/haproxy-newest" "${haproxy[@]}" >/dev/null 2>&1 \
+  || say "Debian's newest haproxy is unavailable"
 # Debian 12's pebble does not support ACME Renewal Information (ARI).
 [ -x .cache/pebble/pebble ] || tools/setup/debian-13.sh "$PWD/.cache/pebble" /usr/bin/pebble pebble >/dev/null 2>&1 \
   || say "Debian 13's pebble is unavailable"
@@ -82,11 +86,11 @@ for library in libfiu.so.1.1 fiu/fiu_run_preload.so fiu/fiu_posix_preload.so; do
 done
 
 # An OpenID provider, in a separate virtual environment. Its zxcvbn-rs-py has no wheel for Python 3.15.
-if [ ! -x .cache/canaille/bin/canaille ]; then
+if ! cmp -s tools/setup/canaille.txt .cache/canaille/pins; then
   say "fetching Canaille, for tests"
   { tools/setup/uv.sh && .cache/uv/bin/uv venv --quiet --clear --python /usr/bin/python3 .cache/canaille \
-    && .cache/uv/bin/uv pip install --quiet --python .cache/canaille 'canaille[front,oidc]==0.3.6' 'authlib==1.10.*'; } \
-    >/dev/null 2>&1 || say "canaille is unavailable"
+    && .cache/uv/bin/uv pip install --quiet --python .cache/canaille --requirement tools/setup/canaille.txt \
+    && cp tools/setup/canaille.txt .cache/canaille/pins; } >/dev/null 2>&1 || say "canaille is unavailable"
 fi
 
 # The accessibility checker that runs in the dashboard's pages.

@@ -5,15 +5,15 @@ cd "$(dirname "$0")/../.."
 [ ! -x .cache/uv/bin/uv ] || exit 0
 printf '\033[2m· installing uv\033[0m\n'
 rm -rf .cache/uv
-install=(install --quiet --disable-pip-version-check)
+install=(install --quiet --disable-pip-version-check --requirement tools/setup/uv.txt)
 # Nothing is installed outside .cache, so pip's precautions for the system's packages do not apply.
 export PIP_ROOT_USER_ACTION=ignore PIP_REQUIRE_VIRTUALENV=false
 for python in /usr/bin/python3 python3; do
   if "$python" -c 'import pip' 2>/dev/null; then
-    exec "$python" -m pip "${install[@]}" --target .cache/uv uv
+    exec "$python" -m pip "${install[@]}" --target .cache/uv
   elif "$python" -c 'import ensurepip' 2>/dev/null; then
     "$python" -m venv .cache/uv
-    exec .cache/uv/bin/python -m pip "${install[@]}" uv
+    exec .cache/uv/bin/python -m pip "${install[@]}"
   fi
 done
 if command -v uv >/dev/null; then
@@ -25,4 +25,4 @@ scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 (cd "$scratch" && apt-get download -qq python3-pip-whl && dpkg-deb -x ./*.deb .) >/dev/null 2>&1 \
   || { echo "setup: needs uv, or a Python with pip or venv (Debian: sudo apt update && sudo apt install python3-venv)" >&2; exit 1; }
-python3 "$(echo "$scratch"/usr/share/python-wheels/pip-*.whl)/pip" "${install[@]}" --target .cache/uv uv
+python3 "$(echo "$scratch"/usr/share/python-wheels/pip-*.whl)/pip" "${install[@]}" --target .cache/uv
