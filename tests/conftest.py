@@ -60,7 +60,7 @@ if not EXPLORED:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--suite", choices=suites.SUITES, help="core: the tests of `make test`; slow: all others")
+    parser.addoption("--suite", choices=suites.SUITES, help="core: `make test`; gate: the other tests of CI")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -86,10 +86,10 @@ def pytest_make_parametrize_id(val: object) -> str | None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem(name: str) -> Generator[None, object, object]:
-    """Refuse a test function that only `make soak` would run: CI must run at least one case of every test."""
+    """Refuse a test function that only `make soak` would run: the full run must have a case of every test."""
     cases = yield
     if isinstance(cases, list) and cases and all(case.get_closest_marker("soak") for case in cases):
-        pytest.fail(f"CI runs no case of {name}: mark it `slow`, and only extra seeds `soak`", pytrace=False)
+        pytest.fail(f"the full run has no case of {name}: mark it `slow`, and only extra seeds `soak`", pytrace=False)
     return cases
 
 

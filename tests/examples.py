@@ -16,7 +16,7 @@ def fewer() -> settings:
 
 
 def slow(values: Iterable[object]) -> list[object]:
-    """Mark values of a parameter as cases that only `make test-slow` runs."""
+    """Mark values of a parameter as cases that `make test` and `make check` leave out."""
     return [pytest.param(value, marks=pytest.mark.slow) for value in values]
 
 

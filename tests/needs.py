@@ -69,7 +69,7 @@ TOOLS: dict[str, Path | str] = {
 HAPROXIES = ("haproxy", "haproxy-13", "haproxy-newest")
 # Their numbers in capabilities(7). Root in a container lacks these by default.
 CAPABILITIES = {"CAP_DAC_READ_SEARCH": 2, "CAP_NET_ADMIN": 12, "CAP_SYS_ADMIN": 21, "CAP_SYS_NICE": 23}
-# `make test` installs no other program. A test that declares another runs in `make test-slow`.
+# `make test` installs no other program. A test that declares another runs in `make test-gate` or the full run.
 BASIC = {"root", "lab", *CAPABILITIES, "bash", "git", "ip", "pgrep", "ssh", "wg", "wireguard-go"}
 
 

@@ -1,1 +1,1 @@
-"""The test runner behind `make check`, `make test`, `make test-slow` and `.ci/run` (docs/internals/testing.md)."""
+"""The test runner behind `make check`, `make test`, `make test-full` and `.ci/run` (docs/internals/testing.md)."""

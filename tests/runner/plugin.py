@@ -1,4 +1,4 @@
-"""The runner's pytest plugin. It puts long tests first, admits tests by load, and records each outcome and cost."""
+"""The runner's pytest plugin. It resumes a run, orders the tests, admits them by load, and records their results."""
 
 import fcntl
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.runner import admission, cpu, durations, records, summary
+from tests.runner import admission, cpu, durations, history, records, summary
 from tests.runner.records import Result
 
 _CPU_READING = pytest.StashKey[float]()
@@ -18,6 +18,7 @@ _SLOT = pytest.StashKey[admission.Slot]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--record", type=Path, required=True, help="append a line of JSON for each test to this file")
     parser.addoption("--slots", type=Path, help="start tests only as the load allows, with lock files in this folder")
+    parser.addoption("--resume", type=Path, help="leave out the files whose tests have all passed in this record")
     parser.addoption("--override-timeout", type=int, help="seconds for every test, even for one with its own timeout")
 
 
@@ -45,7 +46,24 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if record := config.getoption("resume"):
+        items[:] = _in_unfinished_files(items, history.outcomes(record))
+    items[:] = _longest_first(items)
+
+
+def _in_unfinished_files(items: list[pytest.Item], outcomes: dict[str, str]) -> list[pytest.Item]:
+    """Return all tests of each file in which some test has not passed. A file's tests may depend on each other."""
+    unfinished = {item.path for item in items if outcomes.get(_test_id(item.nodeid)) not in ("passed", "flaky")}
+    return [item for item in items if item.path in unfinished]
+
+
+def _test_id(nodeid: str) -> str:
+    """Return a test's id without the name of its group, which pytest-xdist appends."""
+    return re.sub(r"@[\w.-]+$", "", nodeid)
+
+
+def _longest_first(items: list[pytest.Item]) -> list[pytest.Item]:
     """Sort by expected duration. The tests of a group or file share fixtures, so they stay together and in order."""
     table = durations.load()
     seconds: Counter[object] = Counter()
@@ -60,7 +78,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         else:
             seconds[batch] = expected.longest
         batches.setdefault(batch, []).append(item)
-    items[:] = [item for batch, _ in seconds.most_common() for item in batches[batch]]
+    return [item for batch, _ in seconds.most_common() for item in batches[batch]]
 
 
 def _is_slow(item: pytest.Item) -> bool:
@@ -112,8 +130,7 @@ class _Recorder:
             records.append(self._record, Result(report.nodeid, outcome="failed"))
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        # pytest-xdist appends the group's name to a test's id.
-        test = re.sub(r"@[\w.-]+$", "", report.nodeid)
+        test = _test_id(report.nodeid)
         result = self._running.setdefault(test, Result(test, getattr(report, "slow", False)))
         result.seconds += report.duration
         result.cpu_seconds += getattr(report, "cpu_seconds", 0.0)

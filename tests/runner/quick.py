@@ -80,7 +80,7 @@ def _run(*arguments: object) -> bool:
 
 
 def _print_omissions(chosen: CheckPlan) -> None:
-    print("Not run: slow tests and cluster tests (make test-slow)")
+    print("Not run: slow tests and cluster tests (make test-full)")
     print("Not selected by imports: tests that read all sources, such as test_architecture.py (make check)")
     if chosen.left_out:
         count = len(chosen.tests) + len(chosen.left_out)

@@ -13,7 +13,7 @@ class Result:
 
     test: str
     slow: bool = False
-    # "passed", "failed" or "skipped".
+    # "passed", "failed" or "skipped". The runner changes "failed" to "flaky" if the test then passes alone.
     outcome: str = "passed"
     skip_reason: str = ""
     # Includes setup and teardown.
@@ -26,10 +26,11 @@ class Result:
         return self.test.partition("::")[0]
 
 
-def append(record: Path, result: Result) -> None:
-    fields = {name: round(value, 3) if isinstance(value, float) else value for name, value in asdict(result).items()}
+def append(record: Path, *results: Result) -> None:
     with record.open("a") as file:
-        print(json.dumps(fields), file=file)
+        for result in results:
+            fields = {name: round(one, 3) if isinstance(one, float) else one for name, one in asdict(result).items()}
+            print(json.dumps(fields), file=file)
 
 
 def read(*records: Path) -> list[Result]:

@@ -1,4 +1,4 @@
-"""The last lines of a test run: where its CPU time went, and what was skipped."""
+"""The last lines of a test run: where its CPU time went, what was skipped, and what passed only when run again."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -11,6 +11,15 @@ from tests.runner.records import Result
 # Folders with a smaller share of the CPU time have one row together.
 _MIN_SHARE = 0.01
 _MAX_FOLDERS_NAMED = 4
+
+
+def print_list(title: str, lines: Sequence[str]) -> None:
+    if lines:
+        print(f"\n{title}", *lines, sep="\n  ", flush=True)
+
+
+def print_flaky(tests: Sequence[str]) -> None:
+    print_list("FLAKY: failed, then passed alone. Each has a defect, in the test or in flota:", tests)
 
 
 def _folder(test: str) -> str:

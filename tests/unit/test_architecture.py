@@ -249,7 +249,7 @@ def test_only_rpc_builds_channels_and_credentials() -> None:
 def test_the_unit_tests_mirror_the_packages() -> None:
     """`make quick` finds a package's tests by its path. Tests of the whole repository are at the top."""
     unit = ROOT / "tests/unit"
-    folders = {file.parent.relative_to(unit) for file in unit.rglob("test_*.py")} - {Path("storm")}
+    folders = {file.parent.relative_to(unit) for file in unit.rglob("test_*.py")} - {Path("runner"), Path("storm")}
     assert sorted(str(folder) for folder in folders if not (ROOT / "flota" / folder / "__init__.py").exists()) == []
 
 

@@ -15,7 +15,7 @@ A story is one test scenario:
     swarm     five commands take three fresh Debian 12 and 13 machines from an apt repository to a running service;
               each machine reboots under requests, then all reboot at once
     upgrade   under requests, three machines with data go from the previous release to this one, back, and on to a next
-              one; their unchanged files are deployed in between, and the remedies of `upgrade --check` at the end
+              one; their unchanged files are deployed in between
     too-old   the command and the package refuse two machines of an earlier release, which are then upgraded at once
     lookups   glibc and musl resolve names through `flota upgrade`, a restart and a stop; ssh.socket keeps its port
     lived-in  a machine with ufw, nginx and a bridge: README's lines, an offline boot, an upgrade from the clone, the

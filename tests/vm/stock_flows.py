@@ -1,4 +1,4 @@
-"""The scenario `flows`: CI's history of tests/storm/flows.py, on three stock machines.
+"""The scenario `flows`: the short history of tests/storm/flows.py, on three stock machines.
 
 The checker and flota's command line run outside the emulation. `StockLab` gives the machines the interface of a lab.
 """

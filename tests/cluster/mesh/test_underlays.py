@@ -1,6 +1,6 @@
 """All overlay features over every kind of underlay, after a node has joined and after it has rebooted.
 
-CI runs COVERING, which has every value except those of all other labs: IPv4 alone, and an MTU of 1500.
+The full run has COVERING, which has every value except those of all other labs: IPv4 alone, and an MTU of 1500.
 `make soak` runs the whole matrix, and FLOTA_SEEDS=N other addresses.
 """
 

@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.xdist_group("like-compose"),
 ]
 
-# The sizes of the projects in CI, by seed. Each has another source of its files and name.
+# The sizes of the projects in the full run, by seed. Each has another source of its files and name.
 SERVICES = {0: 14, 1: 8, 2: 8}
 NEW_FOLDERS = ("/data/missing", "/data/added")
 

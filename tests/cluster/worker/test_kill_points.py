@@ -27,7 +27,7 @@ _RUNTIME = "flota.worker.runtime.runtime:Runtime"
 _MAKER = "flota.worker.runtime.create:Maker"
 _DIRECTORIES = "flota.worker.runtime.filesystem.directories:Directories"
 _JOURNAL = "flota.worker.tasks.journal:Journal"
-# `make test` runs these points; `make test-slow` runs the others.
+# The other points are marked `slow`.
 _ALWAYS = [
     f"{_MAKER}._finish:after",
     "flota.worker.runtime.execution.oci:Program.start:after",

@@ -14,7 +14,7 @@ from urllib.parse import quote
 FIRST_ID = "FIRST-ID"
 LABELS = "tier=web team tier= tier=db"
 NAMES = "web shop eb my-web.2 ^web$ WEB ("
-# All lists print their rows with the same code, so CI asks only these for each field alone and each kind of template.
+# All lists print their rows with the same code, so only these get each field alone and each kind of template.
 # What `volume ls` asks the nodes depends on the template's fields.
 _IN_EVERY_FORMAT = {"service ls", "task ls", "volume ls", "volume ls --here"}
 
@@ -31,7 +31,7 @@ class Listing:
     values: Mapping[str, str] = field(default_factory=dict)
     # Whether each answer runs restic. Filters are then combined with fewer formats.
     is_slow: bool = False
-    # Whether another listing has the same code for its filters and rows. CI then asks each filter only one value.
+    # Whether another listing has the same code for its filters and rows. Each filter then gets only one value.
     is_variant: bool = False
 
     def __str__(self):

@@ -7,5 +7,5 @@ EXPLORED = examples.EXPLORED // 10
 
 
 def seeds(always: int) -> list[object]:
-    """Return one seed for `make test`, `always` in all for CI, and the rest up to N/10 for `make soak SEEDS=N`."""
+    """Return one short seed, `always` in all for CI, and the rest up to N/10 for `make soak SEEDS=N`."""
     return [0, *examples.slow(range(1, always)), *examples.soak(range(always, EXPLORED))]

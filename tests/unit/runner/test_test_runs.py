@@ -2,9 +2,6 @@
 
 import os
 import re
-import shutil
-import subprocess
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,18 +10,9 @@ import pytest
 from tests.runner import admission, durations, records
 from tests.runner.durations import Duration
 from tests.runner.records import Result
-from tests.suites import CORE_FOLDERS
+from tests.unit.runner.projects import FAILS_ONCE, NEEDS, ROOT, run
 
 pytestmark = pytest.mark.slow
-ROOT = Path(__file__).parents[2]
-FAILS_ONCE = """
-from pathlib import Path
-
-def test_fails_once():
-    tried = Path("tried").exists()
-    Path("tried").touch()
-    assert tried
-"""
 LOSES_A_PROCESS = """
 from tests.runner import cpu
 
@@ -32,7 +20,7 @@ def test_it(request):
     cpu.other_sources.append(lambda: 100)
     request.addfinalizer(cpu.other_sources.clear)
 """
-WAITS_FOR_THE_COMMAND = """
+WAITS_FOR_A_LAB = """
 import pytest
 
 @pytest.mark.timeout(0.00001)
@@ -71,33 +59,10 @@ open("imported", "w").close()
 
 def test_page(request): assert request.node.get_closest_marker("timeout").args == (60,)
 """
-# At idle priority, the simulations would starve beside the other tests of this run.
-WITHOUT_IDLE_PRIORITY = "from tests.runner import __main__ as m\nm._IDLE = ()\nexit(m.main())"
-NEEDS = "import pytest\n@pytest.mark.needs('haproxy')\ndef test_proxy(): pass\n"
-
-
-@pytest.fixture
-def project(tmp_path: Path) -> Path:
-    for folder in ("unit/stacks", "cluster"):
-        (tmp_path / "tests" / folder).mkdir(parents=True)
-    for name in ("__init__", "conftest", "examples", "needs", "suites"):
-        shutil.copy(ROOT / f"tests/{name}.py", tmp_path / "tests")
-    shutil.copytree(ROOT / "tests/runner", tmp_path / "tests/runner")
-    (tmp_path / "tools").symlink_to(ROOT / "tools")
-    (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = .\nmarkers =\n needs\n soak\n slow\n")
-    return tmp_path
-
-
-def run(project: Path, module: str, *arguments: str, ci: str = "") -> tuple[int, str]:
-    plugins = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin,pytest_timeout"}
-    environment = os.environ | plugins | {"CI": ci, "PYTEST_ADDOPTS": ""}
-    command = [sys.executable, "-m", module, *arguments]
-    done = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, process_group=0)
-    return done.returncode, done.stdout
 
 
 def run_queues(project: Path, *arguments: str, jobs: int = 0) -> tuple[int, str]:
-    return run(project, "tests.runner", f"--jobs={jobs}", "--unit-jobs=0", *arguments)
+    return run(project, "eager", f"--jobs={jobs}", "--unit-jobs=0", *arguments)
 
 
 def test_a_missing_tool_is_a_named_skip_and_a_failure_in_ci(project: Path) -> None:
@@ -117,6 +82,7 @@ def test_ci_runs_each_test_once_and_plain_pytest_runs_the_core(project: Path) ->
     (project / "tests/unit/stacks/test_c.py").write_text(
         f"{NEEDS}def test_pure(): pass\n@pytest.mark.slow\ndef test_long(): pass"
     )
+    (project / "tests/simulation/test_e.py").write_text("def test_simulated(): pass")
     (project / "tests/unit/stacks_page").mkdir()
     (project / "tests/unit/stacks_page/test_d.py").write_text(IS_LIMITED)
 
@@ -130,13 +96,9 @@ def test_ci_runs_each_test_once_and_plain_pytest_runs_the_core(project: Path) ->
 
     assert ran("core") == collected() == ["journey", "pure"]
     assert not (project / "imported").exists()
-    assert ran("slow") == ["lab", "long", "page", "proxy"]
-    assert collected("--suite=short") == ["journey", "pure", "page"]
-    assert re.search(r"\n6 tests, 0.\d CPU minutes\n$", run(project, "tests.runner.totals")[1])
-
-
-def test_every_folder_of_the_core_has_tests() -> None:
-    assert [folder for folder in CORE_FOLDERS if not any((ROOT / folder).rglob("test_*.py"))] == []
+    assert ran("gate") == ["lab", "long", "page", "proxy", "simulated"]
+    assert collected("--suite=short") == ["journey", "simulated", "pure", "page"]
+    assert re.search(r"\n7 tests, 0.\d CPU minutes\n$", run(project, "tests.runner.totals")[1])
 
 
 def test_mutation_testing_names_the_condition_that_no_test_needs(project: Path) -> None:
@@ -177,18 +139,19 @@ def test_a_mount_that_a_mutant_leaves_does_not_affect_the_next_mutant(project: P
 
 def test_a_unit_test_is_not_run_again(project: Path) -> None:
     (project / "tests/unit/test_it.py").write_text(FAILS_ONCE)
-    status, output = run_queues(project)
+    status, output = run_queues(project, "tests/unit")
     assert status == 1
     assert re.search(r"\n0 run again.*\n0 passed, 1 failed, 0 skipped\n$", output)
 
 
-def test_a_cluster_test_is_run_again_named_and_counted(project: Path) -> None:
+def test_a_cluster_test_is_run_again_counted_and_named_last(project: Path) -> None:
     grouped = "import pytest\npytestmark = pytest.mark.xdist_group('lab')\n"
     (project / "tests/cluster/test_it.py").write_text(grouped + FAILS_ONCE)
-    status, output = run_queues(project, jobs=1)
+    status, output = run_queues(project, "--suite=gate", "tests/cluster", jobs=1)
     assert status == 0
-    assert "\n  tests/cluster/test_it.py::test_fails_once\n" in output.rpartition("FLAKY")[2]
-    assert re.search(r"\n1 run again.*\n1 passed, 0 failed, 0 skipped\n$", output)
+    assert re.search(r"\n1 run again.*\n1 passed, 0 failed, 0 skipped\n", output)
+    for printed in (output, run(project, "tests.runner.totals")[1]):
+        assert re.search(r"\nFLAKY.*\n  tests/cluster/test_it.py::test_fails_once\n$", printed)
 
 
 @pytest.mark.parametrize(
@@ -196,13 +159,12 @@ def test_a_cluster_test_is_run_again_named_and_counted(project: Path) -> None:
     [
         ("def test_it(): assert False", ()),
         ("import no_such_module", ()),
-        ("def test_it(): pass", ("--after=false",)),
         ("def test_it(): pass", ("-k", "another")),
         (FAILS_ONCE + "def test_never_reached(): assert False", ("-x",)),
         (FAILS_ONCE + "def test_never_reached(): assert False", ("-qx",)),
         (FAILS_ONCE + "    import pytest; pytest.skip('busy')", ()),
     ],
-    ids=["fails twice", "import error", "command after", "no test selected", "stopped early", "-qx", "then skips"],
+    ids=["fails twice", "import error", "no test selected", "stopped early", "-qx", "then skips"],
 )
 def test_a_failure_or_an_incomplete_run_exits_with_status_1(
     project: Path, source: str, arguments: tuple[str, ...]
@@ -211,37 +173,31 @@ def test_a_failure_or_an_incomplete_run_exits_with_status_1(
     assert run_queues(project, "tests/cluster", *arguments)[0] == 1
 
 
-def test_simulations_run_once_beside_the_last_command_and_can_fail_the_run(project: Path) -> None:
-    (project / "tests/simulation").mkdir()
-    (project / "tests/unit/test_a.py").write_text("def test_it(): pass")
-    (project / "tests/simulation/test_b.py").write_text(WAITS_FOR_THE_COMMAND)
-    (project / "eager.py").write_text(WITHOUT_IDLE_PRIORITY)
+def test_simulations_run_once_beside_the_labs_and_can_fail_the_run(project: Path) -> None:
+    (project / "tests/cluster/test_a.py").write_text("def test_it(): open('pipe', 'w').write('ready')")
+    (project / "tests/simulation/test_b.py").write_text(WAITS_FOR_A_LAB)
     os.mkfifo(project / "pipe")
-    status, output = run(project, "eager", "--unit-jobs=0", "--no-cluster", "--after=timeout 200 sh -c 'echo >pipe'")
+    status, output = run_queues(project)
     assert status == 1
     assert "Failed:\n  tests/simulation/test_b.py::test_fails\n" in output
     assert output.endswith("2 passed, 1 failed, 0 skipped\n")
 
 
 def test_simulations_run_beside_the_cluster_tests_and_are_stopped_if_those_fail(project: Path) -> None:
-    (project / "tests/simulation").mkdir()
     (project / "tests/simulation/test_a.py").write_text(FAILS_THEN_HANGS)
     (project / "tests/cluster/test_b.py").write_text(WAITS_FOR_A_SIMULATION)
-    (project / "eager.py").write_text(WITHOUT_IDLE_PRIORITY)
     os.mkfifo(project / "pipe")
-    status, output = run(project, "eager", "--jobs=0", "--unit-jobs=0", "--after=true")
+    status, output = run_queues(project)
     assert status == 1
-    assert "Not run:\n  true\n\nNot run to the end:\n  tests/simulation\n" in output
+    assert "Not run to the end:\n  tests/simulation\n" in output
     waited, _ = records.read(project / records.FOLDER / "all/cluster.jsonl")
     assert waited.outcome == "passed"
 
 
 @pytest.mark.parametrize(("arguments", "status"), [((), 1), (("-k", "test_it"), 0)], ids=["all", "filtered"])
 def test_only_a_filtered_run_may_have_no_simulation(project: Path, arguments: tuple[str, ...], status: int) -> None:
-    (project / "tests/simulation").mkdir()
     (project / "tests/unit/test_a.py").write_text("def test_it(): pass")
-    (project / "eager.py").write_text(WITHOUT_IDLE_PRIORITY)
-    assert run(project, "eager", "--unit-jobs=0", "--no-cluster", "--after=true", *arguments)[0] == status
+    assert run_queues(project, "--no-cluster", *arguments)[0] == status
 
 
 def test_an_interrupted_run_stops_its_background_queue_and_lists_the_failures(project: Path) -> None:
@@ -320,7 +276,7 @@ def test_a_test_that_only_soak_would_run_is_refused(project: Path, marker: str, 
     source = f"import pytest\nfrom tests.examples import soak\n{marker}\ndef test_seeds(seed): pass\n"
     (project / "tests/unit/test_it.py").write_text(source)
     status, output = run(project, "pytest", "tests")
-    assert (status == 0, "CI runs no case of test_seeds" in output) == (accepted, not accepted)
+    assert (status == 0, "the full run has no case of test_seeds" in output) == (accepted, not accepted)
 
 
 def test_no_module_imports_names_from_a_test_module() -> None:
