@@ -117,3 +117,12 @@ def test_folders_that_are_too_deep_to_search_count_as_files(tmp_path) -> None:
         top.rename(above / ("x" * 200))
         above.rename(top)
     assert image_volumes.holds_files(top)
+
+
+def test_only_a_volumes_files_would_hide_others_and_its_mount_points_do_not(paths, tmp_path):
+    code, volume = paths.rootfs / "db/code", tmp_path / "volume"
+    (volume / "uploads").mkdir(parents=True)
+    (volume / "mounted.conf").touch()
+    assert not image_volumes.would_hide(code, volume)
+    (volume / "uploads/picture").write_text("1")
+    assert image_volumes.would_hide(code, volume)
