@@ -1,4 +1,4 @@
-"""The table of durations by which the queues put long tests first.
+"""The table of durations, by which the queues put long tests first, and of the CPU time that each file takes.
 
     python -m tests.runner.durations [FOLDER]
 
@@ -16,7 +16,9 @@ from tests.runner import records
 from tests.runner.records import Result
 
 TABLE = Path(__file__).with_name("durations.txt")
-_HEADER = "# Written by `make durations`. File, kind of test, seconds of the average test and of the longest test.\n"
+_HEADER = (
+    "# Written by `make durations`. File, kind of test, seconds of the average and the longest test, CPU seconds.\n"
+)
 _FILES_SHOWN = 30
 
 
@@ -25,6 +27,8 @@ class Duration(NamedTuple):
 
     average: float
     longest: float
+    # Of all these tests together.
+    cpu: float = 0
 
 
 # The key is the file, and whether the tests are marked `slow`.
@@ -34,7 +38,7 @@ _DEFAULTS = {False: Duration(1, 1), True: Duration(60, 60)}
 
 def load() -> Table:
     rows = [line.split() for line in TABLE.read_text().splitlines()[1:]] if TABLE.exists() else []
-    return {(file, kind == "slow"): Duration(float(average), float(longest)) for file, kind, average, longest in rows}
+    return {(file, kind == "slow"): Duration(*map(float, seconds)) for file, kind, *seconds in rows}
 
 
 def estimate(table: Table, file: str, slow: bool) -> Duration:
@@ -43,17 +47,22 @@ def estimate(table: Table, file: str, slow: bool) -> Duration:
 
 def updated(table: Table, results: Iterable[Result]) -> Table:
     """Return the table with new rows for the files in `results`. Files with only very short tests need no row."""
-    seconds = defaultdict(list)
+    passed = defaultdict(list)
     for result in results:
         if result.outcome == "passed":
-            seconds[result.file, result.slow].append(result.seconds)
-    measured = {key: Duration(sum(values) / len(values), max(values)) for key, values in seconds.items()}
-    return {(file, slow): row for (file, slow), row in (table | measured).items() if slow or row.longest >= 3}
+            passed[result.file, result.slow].append(result)
+    rows = table | {key: _duration_of(tests) for key, tests in passed.items()}
+    return {(file, slow): row for (file, slow), row in rows.items() if slow or max(row.longest, row.cpu) >= 3}
+
+
+def _duration_of(tests: list[Result]) -> Duration:
+    seconds = [test.seconds for test in tests]
+    return Duration(sum(seconds) / len(seconds), max(seconds), sum(test.cpu_seconds for test in tests))
 
 
 def _save(table: Table) -> None:
     lines = [
-        f"{file} {'slow' if slow else 'short'} {row.average:.1f} {row.longest:.0f}\n"
+        f"{file} {'slow' if slow else 'short'} {row.average:.1f} {row.longest:.0f} {row.cpu:.0f}\n"
         for (file, slow), row in sorted(table.items())
         if Path(file).exists()
     ]
@@ -72,7 +81,9 @@ def _print_costs(results: list[Result]) -> None:
 
 
 def main(folder: Path = records.FOLDER) -> None:
-    results = records.read(*(file for file in folder.rglob("*.jsonl") if file.stem != "again"))
+    files = sorted(folder.rglob("*.jsonl"), key=lambda file: file.stat().st_mtime)
+    # Of a test that several runs have recorded, the latest result counts.
+    results = list({result.test: result for result in records.read(*files)}.values())
     if not results:
         sys.exit(f"{folder} has no record of a test run: run the tests first")
     _save(updated(load(), results))

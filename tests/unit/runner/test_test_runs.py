@@ -231,8 +231,12 @@ def test_a_test_keeps_its_cpu_time_if_its_teardown_loses_that_of_a_process(proje
 
 def test_a_run_updates_only_the_durations_of_its_own_files() -> None:
     table = {("a.py", False): Duration(9, 9), ("b.py", False): Duration(5, 5), ("c.py", False): Duration(5, 5)}
-    results = [Result("a.py::x", seconds=2), Result("a.py::y", seconds=6), Result("c.py::x", seconds=0.1)]
-    assert durations.updated(table, results) == {("a.py", False): Duration(4, 6), ("b.py", False): Duration(5, 5)}
+    results = [
+        Result("a.py::x", seconds=2, cpu_seconds=1),
+        Result("a.py::y", seconds=6, cpu_seconds=2),
+        Result("c.py::x", seconds=0.1),
+    ]
+    assert durations.updated(table, results) == {("a.py", False): Duration(4, 6, 3), ("b.py", False): Duration(5, 5)}
 
 
 @pytest.mark.parametrize(
