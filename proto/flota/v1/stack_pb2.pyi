@@ -2195,7 +2195,7 @@ class GetStackResponse(_message.Message):
     running: _builtins.bool
     """Whether a run is unfinished."""
     stores_origin: _builtins.bool
-    """Always set, for clients of 0.12.0: the managers store the origin of a deploy."""
+    """The managers store the origin of a deploy. Only a leader of 0.12.0 below feature level 14 leaves it unset."""
     @_builtins.property
     def revisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoredRevision]:
         """The newest first."""

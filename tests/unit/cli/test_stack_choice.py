@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from flota.v1 import stack_pb2
 from tests.needs import TOOLS
 from tests.unit.cli.stacks import UNCHANGED
 
@@ -110,6 +111,23 @@ def test_compose_file_does_not_replace_a_stacks_own_file(swarm, flota, deploy):
     Path(".env").write_text("COMPOSE_FILE=compose.override.yaml")
     deploy("-c", "production.yaml")
     assert (flota("stack", "deploy", "-d").status, stacks(swarm)) == (1, {"shop": "base"})
+
+
+def test_the_override_needs_flags_while_a_leader_of_0_12_0_cannot_record_the_choice(swarm, flota, monkeypatch):
+    class FormerApi:
+        def __getattr__(self, name):
+            return getattr(stack_pb2, name)
+
+        def GetStackResponse(self, **fields):
+            return stack_pb2.GetStackResponse(**fields | {"stores_origin": False})
+
+    put("compose.yaml", "base")
+    put("compose.override.yaml", "override")
+    with monkeypatch.context() as patched:
+        patched.setattr("flota.manager.control.stacks.api", FormerApi())
+        assert shlex.join(BOTH) in flota("stack", "deploy", "-d").err
+    assert stacks(swarm) == {}
+    assert flota("stack", "deploy", "-d").status == 0
 
 
 def test_a_deployed_name_beats_the_variable(swarm, deploy):
