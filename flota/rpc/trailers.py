@@ -50,7 +50,7 @@ def reason_trailer(error: FlotaError | grpc.aio.AioRpcError) -> Trailers:
         trailers += ((NAMES_KEY, text),)
     record = record_of(error)
     # Protobuf refuses the surrogates that a file name may have.
-    if str(record).isprintable() and (message := record.for_any_release()) and message.ByteSize() <= _MAX_RECORD:
+    if str(record).isprintable() and (message := record.record_beside_text()) and message.ByteSize() <= _MAX_RECORD:
         trailers += ((RECORD_KEY, message.SerializeToString()),)
     return trailers
 

@@ -68,7 +68,7 @@ class Diagnostic:
         steps = [api.Diagnostic.Step(**step._asdict()) for step in self.steps]
         return api.Diagnostic(code=self.code, text=self.text, steps=steps, names=self.names, output=self.output)
 
-    def for_any_release(self) -> api.Diagnostic | None:
+    def record_beside_text(self) -> api.Diagnostic | None:
         """Return the record to store or send beside the text, or None if the text says it all.
 
         A message that quotes output gets none, so that the output is in one place only.
@@ -151,7 +151,7 @@ def write_field(message: Any, name: str, wording: Wording) -> None:
     """Set a string field of a protobuf message, and set or clear its record in the field NAME_diagnostic."""
     setattr(message, name, str(wording))
     message.ClearField(f"{name}_diagnostic")
-    if (record := Diagnostic.of(wording).for_any_release()) is not None:
+    if (record := Diagnostic.of(wording).record_beside_text()) is not None:
         getattr(message, f"{name}_diagnostic").CopyFrom(record)
 
 
@@ -166,7 +166,7 @@ def write_list(message: Any, name: str, wordings: Iterable[Wording]) -> None:
     records = list(map(Diagnostic.of, wordings))
     getattr(message, name)[:] = map(str, records)
     message.ClearField(f"{name}_diagnostics")
-    getattr(message, f"{name}_diagnostics").extend(filter(None, map(Diagnostic.for_any_release, records)))
+    getattr(message, f"{name}_diagnostics").extend(filter(None, map(Diagnostic.record_beside_text, records)))
 
 
 def offer(command: str, typed: str = "{}") -> Diagnostic:

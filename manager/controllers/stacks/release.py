@@ -119,7 +119,7 @@ def observe(tx: Transaction, run: StackRun, seen: Observation) -> None:
 def _advise(run: StackRun, *lines: Wording) -> None:
     run.advice[:] = map(str, lines)
     del run.remedies[:]
-    run.remedies.extend(Diagnostic.of(line).for_any_release() or Diagnostic().to_message() for line in lines)
+    run.remedies.extend(Diagnostic.of(line).record_beside_text() or Diagnostic().to_message() for line in lines)
 
 
 def _hold(tx: Transaction, run: StackRun, *, ends_wait: bool, way_on: Wording = "") -> None:

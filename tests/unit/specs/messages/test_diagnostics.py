@@ -54,7 +54,7 @@ def test_a_copy_of_a_message_hides_its_output_however_it_is_worded(text):
     for message in (record, "prefix: " + record + offer(START), offer(START) + record):
         assert CANARY in str(message)
         assert CANARY not in without_output(f"task web.1 failed: {message}")
-        assert message.for_any_release() is None
+        assert message.record_beside_text() is None
 
 
 @pytest.mark.parametrize(("stacks", "is_shown"), [(("blog",), True), (("shop",), False)])
