@@ -13,7 +13,6 @@ alone. If anything else failed, no test runs again.
 
 import argparse
 import os
-import re
 import shutil
 import sys
 import time
@@ -37,7 +36,6 @@ _IDLE = ("sh", "-c", 'echo 19 2>/dev/null >/proc/self/autogroup; exec chrt --idl
 # A limit on each process's CPU seconds ends a simulation that hangs; pytest-xdist then reports that test as failed.
 _IDLE_TIMEOUT = 7200
 _CPU_LIMIT = ("prlimit", "--cpu=1500")
-_STOPS_EARLY = re.compile(r"-[lqsv]*x|--exitfirst|--maxfail")
 _SIMULATIONS = "tests/simulation"
 # The only cluster tests of these suites are the journeys.
 _SHORT_SUITES = ("core", "short")
@@ -122,7 +120,6 @@ def _finish(simulations: BackgroundQueue, arguments: Sequence[str], *, has_faile
     """Wait for the simulations, unless the run has already failed. Return their status if it fails the run."""
     if has_failed and simulations.is_running:
         simulations.close()
-        summary.print_list("Not run to the end:", [_SIMULATIONS])
         return {}
     status = simulations.wait()
     is_filtered = any(argument.startswith(("-k", "-m")) for argument in arguments)
@@ -146,24 +143,27 @@ def main() -> int:
     shutil.rmtree(output, ignore_errors=True)
     output.mkdir(parents=True)
     started = time.monotonic()
+    names = list(queues)
     with ExitStack() as stack:
         simulations = None
         if command := queues.pop("simulation", None):
             simulations = BackgroundQueue("simulation", [*_IDLE, *_CPU_LIMIT, *command], output)
             stack.enter_context(closing(simulations))
-        results, errors = _run_and_repeat(queues, arguments, output, together=settings.suite in _SHORT_SUITES)
+        results, errors = _run_and_repeat(queues, output, together=settings.suite in _SHORT_SUITES)
         if simulations:
             errors |= _finish(simulations, arguments, has_failed=bool(errors))
             results += records.read(output / "simulation.jsonl")
-    if commit and commit == history.current_commit():
+    if commit and commit == history.current_commit() and not history.is_narrowed():
         history.add_tests(commit, results)
+    incomplete = [name for name in names if not records.is_complete(output / f"{name}.jsonl")]
+    summary.print_list("Not run to the end:", [_TITLES[name] for name in incomplete])
     _report(results, errors, output, (time.monotonic() - started) / 60)
     # All files of a part may have passed in earlier runs.
-    return 1 if errors or not (results or settings.part) else 0
+    return 1 if errors or incomplete or not (results or settings.part) else 0
 
 
 def _run_and_repeat(
-    queues: dict[str, list[str]], arguments: Sequence[str], output: Path, *, together: bool
+    queues: dict[str, list[str]], output: Path, *, together: bool
 ) -> tuple[list[Result], dict[str, int]]:
     """Run the queues, and then their failed cluster tests. Return the results, and the statuses that fail the run."""
     errors = _errors(_run_queues(queues, output, together=together))
@@ -176,9 +176,7 @@ def _run_and_repeat(
     # A test that skips itself the second time has not passed.
     flaky = _tests_with("passed", records.read(output / "again.jsonl"))
     results = [replace(result, outcome="flaky") if result.test in flaky else result for result in results]
-    # With -x, pytest stops at the first failure. The remaining tests have not run, so the run cannot pass.
-    stopped_early = any(map(_STOPS_EARLY.match, arguments))
-    return results, errors if status or stopped_early or _tests_with("failed", results) else {}
+    return results, errors if status or _tests_with("failed", results) else {}
 
 
 def _report(results: Sequence[Result], errors: dict[str, int], output: Path, minutes: float) -> None:

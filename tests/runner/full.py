@@ -12,7 +12,6 @@ from collections.abc import Sequence
 
 from tests import parts
 from tests.runner import history, summary
-from tests.runner.processes import FOREGROUND
 
 
 def _parse() -> tuple[argparse.Namespace, list[str]]:
@@ -39,7 +38,9 @@ def _state(part: str, commit: str | None) -> str:
 
 def _succeeds(command: Sequence[str]) -> bool:
     # With CI set, a test that lacks a tool fails. Otherwise a part could pass by skipping its tests.
-    process = subprocess.Popen([*FOREGROUND, *command], env=os.environ | {"CI": "true"})
+    environment = os.environ | {"CI": "true"} | dict.fromkeys(history.NARROWING, "")
+    # The runner would take SIGINT for Ctrl-C, and wait for its tests.
+    process = subprocess.Popen(["setpriv", "--pdeathsig", "TERM", *command], env=environment)
     try:
         return process.wait() == 0
     finally:
@@ -56,6 +57,8 @@ def _run_part(part: str, options: Sequence[str]) -> bool:
     passed = _succeeds(parts.COMMANDS.get(part) or [sys.executable, "-m", "tests.runner", f"--part={part}", *options])
     if commit and commit == history.current_commit():
         history.add_part(history.PartRun(part, commit, passed, round((time.monotonic() - started) / 60, 1)))
+    elif commit:
+        print(f"The result of {part} is not kept, because the files or the commit have changed meanwhile.", flush=True)
     return passed
 
 

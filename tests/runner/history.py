@@ -4,10 +4,11 @@ Only a run on an unchanged commit counts. The results of single tests are kept f
 """
 
 import json
+import os
 import shutil
 import subprocess
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from tests import parts
@@ -16,6 +17,8 @@ from tests.runner.records import Result
 
 _TESTS = records.FOLDER / "commit"
 _PARTS = records.FOLDER / "parts.txt"
+# These variables of the environment can leave out tests, or rows within a test.
+NARROWING = ("PYTEST_ADDOPTS", "PROBLEM_CODES")
 
 
 @dataclass(frozen=True)
@@ -39,6 +42,10 @@ def current_commit() -> str | None:
     return head.stdout.strip()
 
 
+def is_narrowed() -> bool:
+    return any(map(os.environ.get, NARROWING))
+
+
 def record_of(commit: str) -> Path:
     return _TESTS / f"{commit}.jsonl"
 
@@ -49,7 +56,10 @@ def add_tests(commit: str, results: Sequence[Result]) -> None:
     if not record.exists():
         shutil.rmtree(_TESTS, ignore_errors=True)
         _TESTS.mkdir(parents=True)
-    records.append(record, *results)
+    has_failed = {test for test, outcome in outcomes(record).items() if outcome in ("failed", "flaky")}
+    for result in results:
+        is_flaky = result.outcome == "passed" and result.test in has_failed
+        records.append(record, replace(result, outcome="flaky") if is_flaky else result)
     for part in {part for result in results if result.outcome == "failed" for part in parts.of(result.test)}:
         add_part(PartRun(part, commit, passed=False))
 
@@ -67,6 +77,5 @@ def add_part(run: PartRun) -> None:
 
 def runs_of(part: str) -> list[PartRun]:
     """Return a part's runs, the oldest first."""
-    lines = _PARTS.read_text().splitlines() if _PARTS.exists() else []
-    runs = (PartRun(**json.loads(line)) for line in lines)
+    runs = (PartRun(**fields) for fields in records.json_lines(_PARTS))
     return [run for run in runs if run.part == part]

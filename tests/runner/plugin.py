@@ -1,6 +1,8 @@
 """The runner's pytest plugin. It resumes a run, orders the tests, admits them by load, and records their results."""
 
 import fcntl
+import json
+import os
 import re
 from collections import Counter
 from collections.abc import Generator
@@ -50,6 +52,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if record := config.getoption("resume"):
         items[:] = _in_unfinished_files(items, history.outcomes(record))
     items[:] = _longest_first(items)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    selection = records.selection_of(session.config.getoption("record"))
+    # Every worker of pytest-xdist writes the same list.
+    draft = selection.with_suffix(f".{os.getpid()}")
+    draft.write_text(json.dumps([_test_id(item.nodeid) for item in session.items]))
+    draft.replace(selection)
 
 
 def _in_unfinished_files(items: list[pytest.Item], outcomes: dict[str, str]) -> list[pytest.Item]:
@@ -131,10 +141,10 @@ class _Recorder:
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         test = _test_id(report.nodeid)
-        result = self._running.setdefault(test, Result(test, getattr(report, "slow", False)))
+        result = self._running.setdefault(test, Result(test, getattr(report, "slow", False), outcome="not run"))
         result.seconds += report.duration
         result.cpu_seconds += getattr(report, "cpu_seconds", 0.0)
-        if not report.passed and result.outcome != "failed":
+        if (report.when == "call" or not report.passed) and result.outcome != "failed":
             result.outcome = report.outcome
         if report.failed:
             self._save_failure(report)

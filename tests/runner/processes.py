@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 # A command is interrupted if the runner dies.
-FOREGROUND = ("setpriv", "--pdeathsig", "INT")
+_FOREGROUND = ("setpriv", "--pdeathsig", "INT")
 # A background command has a low priority, and ends with the runner.
 _BACKGROUND = ("setpriv", "--pdeathsig", "TERM", "nice", "-n", "5")
 
 
 def run(command: Sequence[str]) -> int:
-    process = subprocess.Popen([*FOREGROUND, *command])
+    process = subprocess.Popen([*_FOREGROUND, *command])
     try:
         return process.wait()
     except KeyboardInterrupt:

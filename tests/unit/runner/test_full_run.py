@@ -40,10 +40,10 @@ def commit(clone):
     return subprocess.check_output(["sh", "-c", f"{script} && git rev-parse --short=12 HEAD"], cwd=clone).decode()[:-1]
 
 
-def full(clone, *arguments):
+def full(clone, *arguments, **variables):
     """Return the exit status, the names that the tests have written, and the row of each part."""
     (clone / "ran").write_text("")
-    status, output = run(clone, "tests.runner.full", *arguments, "--jobs=0", "--unit-jobs=0")
+    status, output = run(clone, "tests.runner.full", *arguments, "--jobs=0", "--unit-jobs=0", **variables)
     rows = dict(re.findall(r"^  (unit|labs|machine) +(.*)$", output.rpartition("\nParts on")[2], re.MULTILINE))
     return status, sorted((clone / "ran").read_text().split()), rows
 
@@ -58,6 +58,8 @@ def test_a_second_run_repeats_only_the_files_and_parts_that_have_not_passed(clon
     assert (status, ran) == (0, ["first", "machine"])
     assert [row.split()[0] for row in rows.values()] == ["passed", "not", "passed"]
     assert full(clone, "unit", "machine") == (0, [], rows)
+    listing = run(clone, "tests.runner.full", "--list")[1]
+    assert re.search(r"\nFLAKY.*\n  tests/unit/test_fragile.py::test_second\n$", listing)
 
 
 def test_a_new_commit_needs_a_new_run_and_the_former_pass_is_shown(clone):
@@ -92,6 +94,12 @@ def test_a_run_during_which_a_file_changes_is_not_kept(clone):
     full(clone, "labs")
     (clone / "notes").unlink()
     assert full(clone, "--list")[2]["labs"] == "not run"
+
+
+def test_a_test_that_was_narrowed_or_not_called_has_not_passed(clone):
+    run(clone, "tests.runner", "--unit-jobs=0", "tests/unit", "--setup-plan")
+    assert run(clone, "tests.runner", "--unit-jobs=0", "tests/unit", PROBLEM_CODES="one")[0] == 0
+    assert full(clone, "unit", PYTEST_ADDOPTS="-k steady")[:2] == (0, ["first", "steady"])
 
 
 def test_a_part_does_not_pass_by_skipping_a_test_that_lacks_its_tool(clone):

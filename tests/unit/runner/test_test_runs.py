@@ -161,16 +161,25 @@ def test_a_cluster_test_is_run_again_counted_and_named_last(project: Path) -> No
         ("import no_such_module", ()),
         ("def test_it(): pass", ("-k", "another")),
         (FAILS_ONCE + "def test_never_reached(): assert False", ("-x",)),
-        (FAILS_ONCE + "def test_never_reached(): assert False", ("-qx",)),
+        ("def test_it(): assert False", ("--setup-plan",)),
         (FAILS_ONCE + "    import pytest; pytest.skip('busy')", ()),
     ],
-    ids=["fails twice", "import error", "no test selected", "stopped early", "-qx", "then skips"],
+    ids=["fails twice", "import error", "no test selected", "stopped early", "not called", "then skips"],
 )
 def test_a_failure_or_an_incomplete_run_exits_with_status_1(
     project: Path, source: str, arguments: tuple[str, ...]
 ) -> None:
     (project / "tests/cluster/test_it.py").write_text(source)
     assert run_queues(project, "tests/cluster", *arguments)[0] == 1
+
+
+def test_a_queue_whose_workers_die_during_collection_fails_the_run(project: Path) -> None:
+    (project / "tests/unit/test_a.py").write_text("import os\nos.kill(os.getpid(), 9)")
+    (project / "tests/cluster/test_b.py").write_text("def test_it(): pass")
+    arguments = "--jobs=0", "--unit-jobs=1", "--max-worker-restart=0", "tests/unit", "tests/cluster"
+    status, output = run(project, "tests.runner", *arguments)
+    assert status == 1
+    assert "Not run to the end:\n  unit tests and simulations\n" in output
 
 
 def test_simulations_run_once_beside_the_labs_and_can_fail_the_run(project: Path) -> None:
@@ -189,7 +198,7 @@ def test_simulations_run_beside_the_cluster_tests_and_are_stopped_if_those_fail(
     os.mkfifo(project / "pipe")
     status, output = run_queues(project)
     assert status == 1
-    assert "Not run to the end:\n  tests/simulation\n" in output
+    assert "Not run to the end:\n  simulations\n" in output
     waited, _ = records.read(project / records.FOLDER / "all/cluster.jsonl")
     assert waited.outcome == "passed"
 
