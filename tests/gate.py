@@ -7,7 +7,6 @@ import pytest
 
 # Folders and files that only `make test-full` runs, except for the tests that `FEATURES` names.
 LEFT_OUT = (
-    "tests/cluster/backups/test_backups.py",
     "tests/cluster/backups/test_identity.py",
     "tests/cluster/backups/test_recovery.py",
     "tests/cluster/backups/test_restores.py",
@@ -18,7 +17,6 @@ LEFT_OUT = (
     "tests/cluster/daemon/test_laptop.py",
     "tests/cluster/daemon/test_new_addresses.py",
     "tests/cluster/daemon/test_one_machine.py",
-    "tests/cluster/daemon/test_one_offs.py",
     "tests/cluster/daemon/test_unreachable_worker.py",
     "tests/cluster/dashboard",
     "tests/cluster/docker_api",
@@ -58,8 +56,13 @@ FEATURES = {
         "tests/cluster/orchestration/test_unreachable_nodes.py::test_tasks_survive_a_partition_and_a_daemon_restart"
     ),
     "the restore of a swarm": "tests/cluster/daemon/test_backup.py",
-    "the restore of a volume": (
-        "tests/cluster/backups/test_backups.py::test_a_volume_is_restored_with_all_metadata_on_another_node"
+    "backups, and the restore of a volume": "tests/cluster/backups/test_backups.py",
+    "restore tests, and restores in place": (
+        "tests/cluster/backups/test_restores.py"
+        "::test_a_restore_test_is_isolated_and_a_restore_in_place_keeps_the_former_data"
+    ),
+    "the restore of a file": (
+        "tests/cluster/backups/test_restores.py::test_a_deleted_file_comes_back_while_the_task_runs"
     ),
     "the recovery on a new machine": "tests/cluster/backups/test_recovery.py::test_the_guide_works_as_written",
     "the upgrade from the previous release": "tests/released/test_mixed_swarm.py",
@@ -74,9 +77,14 @@ FEATURES = {
     "data folders": "tests/cluster/stacks/test_project_folders.py",
     "shipped files": "tests/cluster/git_sync/test_written_files.py::test_a_single_replica_keeps_its_writes",
     "the take-over": "tests/cluster/stacks/test_take_over_plan.py",
+    "the hand-back": (
+        "tests/cluster/stacks/test_hand_back.py::test_docker_gets_what_a_stopped_service_has_written_on_another_node"
+    ),
+    "deploys by a pipeline": "tests/cluster/stacks/test_ci_guide.py",
     "the migration from Swarm": "tests/cluster/docker_api/test_migration.py",
     "secrets": "tests/cluster/daemon/test_secrets_unseen.py",
     "rotations": "tests/cluster/stacks/test_rotated_consumers.py",
+    "failed updates, and listed ports": "tests/cluster/orchestration/test_updates.py",
     "readiness": "tests/cluster/orchestration/test_readiness.py",
     "drains and rebalancing": "tests/cluster/orchestration/test_beyond_swarm.py",
     "release commands and canaries": (
@@ -97,10 +105,7 @@ FEATURES = {
         "tests/cluster/orchestration/test_volume_moves.py"
         "::test_a_volume_moves_by_command_and_by_drain_and_stays_after_a_failure"
     ),
-    "copies of volumes": (
-        "tests/cluster/orchestration/test_volume_copies.py"
-        "::test_a_copy_is_promoted_when_the_home_is_lost_during_a_move_to_it"
-    ),
+    "copies, leases and promotions of volumes": "tests/cluster/orchestration/test_volume_copies.py",
     "imports of volumes": "tests/cluster/orchestration/test_volume_imports.py",
     "published ports": (
         "tests/cluster/mesh/test_published_ports.py::test_every_node_answers_and_the_task_sees_the_client"
@@ -122,10 +127,7 @@ FEATURES = {
     "adding machines": "tests/cluster/daemon/test_node_add.py",
     "logs": "tests/cluster/daemon/test_log_archive.py",
     "exec and stats": "tests/cluster/lab/test_tasks.py",
-    "one-off commands": (
-        "tests/cluster/daemon/test_one_offs.py"
-        "::test_run_uses_the_services_settings_and_returns_all_output_and_the_exit_status"
-    ),
+    "run, debug, forward and cp": "tests/cluster/daemon/test_one_offs.py",
     "problems": (
         "tests/cluster/problems/test_table.py::test_each_problem_is_reported_and_clears_after_its_fix[controllers]"
     ),
