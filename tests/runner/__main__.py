@@ -153,7 +153,7 @@ def main() -> int:
         if simulations:
             errors |= _finish(simulations, arguments, has_failed=bool(errors))
             results += records.read(output / "simulation.jsonl")
-    if commit and commit == history.current_commit() and not history.is_narrowed():
+    if commit and commit == history.current_commit():
         history.add_tests(commit, results)
     incomplete = [name for name in names if not records.is_complete(output / f"{name}.jsonl")]
     summary.print_list("Not run to the end:", [_TITLES[name] for name in incomplete])

@@ -42,16 +42,14 @@ def current_commit() -> str | None:
     return head.stdout.strip()
 
 
-def is_narrowed() -> bool:
-    return any(map(os.environ.get, NARROWING))
-
-
 def record_of(commit: str) -> Path:
     return _TESTS / f"{commit}.jsonl"
 
 
 def add_tests(commit: str, results: Sequence[Result]) -> None:
     """Record the results of any run. A failed test also fails its part, which may have passed before."""
+    if any(map(os.environ.get, NARROWING)):
+        results = [result for result in results if result.outcome == "failed"]
     record = record_of(commit)
     if not record.exists():
         shutil.rmtree(_TESTS, ignore_errors=True)

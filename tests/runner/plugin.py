@@ -54,12 +54,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = _longest_first(items)
 
 
-def pytest_collection_finish(session: pytest.Session) -> None:
-    selection = records.selection_of(session.config.getoption("record"))
-    # Every worker of pytest-xdist writes the same list.
-    draft = selection.with_suffix(f".{os.getpid()}")
-    draft.write_text(json.dumps([_test_id(item.nodeid) for item in session.items]))
-    draft.replace(selection)
+@pytest.hookimpl(wrapper=True)
+def pytest_collection(session: pytest.Session) -> Generator[None, object, object]:
+    """List the selected tests, unless the collection is aborted. `pytest_collection_finish` is called even then."""
+    result = yield
+    # The main process of pytest-xdist collects nothing, and every worker writes the same list.
+    if not session.config.pluginmanager.has_plugin("dsession"):
+        selection = records.selection_of(session.config.getoption("record"))
+        draft = selection.with_suffix(f".{os.getpid()}")
+        draft.write_text(json.dumps([_test_id(item.nodeid) for item in session.items]))
+        draft.replace(selection)
+    return result
 
 
 def _in_unfinished_files(items: list[pytest.Item], outcomes: dict[str, str]) -> list[pytest.Item]:

@@ -76,7 +76,7 @@ def test_other_runs_on_the_commit_count_both_for_and_against_a_part(clone):
     assert run(clone, "tests.runner", "--unit-jobs=0", "tests/unit")[0] == 0
     assert full(clone, "unit")[:2] == (0, [])
     (clone / "broken").touch()
-    assert run(clone, "tests.runner", "--unit-jobs=0", "tests/unit/test_fragile.py")[0] == 1
+    assert run(clone, "tests.runner", "--unit-jobs=0", "tests/unit/test_fragile.py", PROBLEM_CODES="one")[0] == 1
     assert full(clone, "--list")[2]["unit"].startswith("failed")
 
 

@@ -173,8 +173,9 @@ def test_a_failure_or_an_incomplete_run_exits_with_status_1(
     assert run_queues(project, "tests/cluster", *arguments)[0] == 1
 
 
-def test_a_queue_whose_workers_die_during_collection_fails_the_run(project: Path) -> None:
-    (project / "tests/unit/test_a.py").write_text("import os\nos.kill(os.getpid(), 9)")
+@pytest.mark.parametrize("ending", ["os.kill(os.getpid(), 9)", "raise SystemExit"])
+def test_a_queue_whose_workers_die_during_collection_fails_the_run(project: Path, ending: str) -> None:
+    (project / "tests/unit/test_a.py").write_text(f"import os\n{ending}")
     (project / "tests/cluster/test_b.py").write_text("def test_it(): pass")
     arguments = "--jobs=0", "--unit-jobs=1", "--max-worker-restart=0", "tests/unit", "tests/cluster"
     status, output = run(project, "tests.runner", *arguments)
