@@ -22,6 +22,7 @@ from flota.specs.nodes.node_names import node_name
 from flota.specs.services.service_tasks import is_another
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import is_replica
+from flota.specs.volumes import kept_paths
 from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.claims import Kind, claims_in, claims_of, volume_kind
 from flota.specs.volumes.copies import is_copied
@@ -30,7 +31,7 @@ from flota.specs.volumes.image_volumes import is_given_up, mount_at
 from flota.specs.volumes.shipped_files import shipped_at
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
-from flota.v1.types_pb2 import Mount, TaskState
+from flota.v1.types_pb2 import KeptPath, Mount, TaskState
 
 _MAX_ADDRESSES = 6
 _NAME_IT = "keep data in a named volume"
@@ -66,7 +67,7 @@ def restored_files(tables: ReadTables, before: Service, after: Service) -> Itera
     for path, name in sorted(after.implicit_volumes.items()):
         was_shipped, shipped = shipped_at(path, old.mounts), shipped_at(path, new.mounts)
         has_new_files = shipped != was_shipped or (shipped is None and old.image != new.image)
-        is_edited = path in holder.status.container.edited_volumes
+        is_edited = bool(kept_paths.reported(holder.status.container).get(path, KeptPath()).edited_files)
         if is_given_up(path, new.mounts):
             if not is_given_up(path, old.mounts):
                 yield Finding(

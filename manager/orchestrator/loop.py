@@ -26,6 +26,7 @@ from flota.manager.store import Event, Store
 from flota.specs.rollout.lifecycle import awaits_ports, classify
 from flota.specs.rollout.slots import is_global
 from flota.specs.task_states import is_presumed_lost, is_replica, is_terminal
+from flota.specs.volumes import kept_paths
 from flota.specs.volumes.image_volumes import ending_volumes
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
@@ -284,4 +285,6 @@ class Orchestrator(WatchLoop):
 def _volumes_of(task: Task) -> tuple[object, ...]:
     """Return what the task reports of its image's VOLUMEs."""
     status = task.status.container
-    return ending_volumes(status), status.kept_volumes, status.held_volumes
+    return ending_volumes(status), [
+        (kept.path, kept.volume, kept_paths.is_held(kept)) for _, kept in sorted(kept_paths.reported(status).items())
+    ]

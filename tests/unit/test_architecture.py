@@ -87,9 +87,9 @@ LAYERS = {
         volumes.identities volumes.histories
         volumes.filling volumes.import_records volumes.origins volumes.pruning
         volumes.transfer.system volumes.transfer.tree volumes.transfer.attributes volumes.unreadable_files
-        volumes.failure_marks volumes.write_errors volumes.store volumes.leases volumes.saved
-        volumes.refresh volumes.merging volumes.implicit volumes.project_folders
-        runtime volumes tasks disk restore_tests building calls standalone
+        volumes.failure_marks volumes.write_errors volumes.store volumes.leases volumes.project_folders
+        runtime kept_files runtime.container_mounts runtime.create runtime.workspace runtime.runtime
+        volumes tasks disk restore_tests building calls standalone
         host cluster local_api process __main__
     """.split(),  # noqa: SIM905
 }

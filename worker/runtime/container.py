@@ -13,6 +13,7 @@ from flota.specs.messages.error_reasons import Reason
 from flota.specs.messages.status_phrases import NON_ZERO_EXIT, OOM_AT_LIMIT, OOM_ON_NODE
 from flota.v1.containers_pb2 import HostOptions
 from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import KeptPath
 from flota.worker.images.config import ImageConfig
 from flota.worker.logs.shipping.log_config import Order
 
@@ -79,10 +80,9 @@ class Log:
 
 @dataclass(frozen=True)
 class ImageVolumes:
-    """What becomes of the VOLUMEs in an image. A container's creation fills it (image_volumes.py)."""
+    """What becomes of the VOLUMEs in an image. A container's creation fills it (kept_files/choice.py)."""
 
-    # As `ContainerStatus.kept_volumes`.
-    kept: dict[str, str] = field(default_factory=dict)
+    kept: dict[str, KeptPath] = field(default_factory=dict)
     # The paths that are a part of the mount above them.
     merged: set[str] = field(default_factory=set)
     # The paths whose volume has a list of the image's files, or gets one before the start.

@@ -8,10 +8,6 @@ monitor it.
 """
 
 import asyncio
-import copy
-import json
-import os
-import secrets
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -19,35 +15,28 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from flota.base.background import in_thread, to_the_end
 from flota.base.fairness import FairLimiter
 from flota.base.files import small_files
-from flota.base.files.path_checks import exists
 from flota.base.processes import process_limits
 from flota.base.threads import Threads
-from flota.specs.rules.mounts import fault_of_options
 from flota.specs.task_states import task_name
-from flota.specs.volumes.implicit import labels_for, service_of_implicit
-from flota.specs.volumes.kept_files import NAMED
-from flota.specs.volumes.volume_labels import DATA_FOLDER
-from flota.v1.types_pb2 import Mount
+from flota.specs.volumes import kept_paths
 from flota.worker.logs import chain
 from flota.worker.logs.rotation import Rule
+from flota.worker.runtime import new_volumes
 from flota.worker.runtime.cgroups.cgroups import Cgroups
 from flota.worker.runtime.configuration import bundle, cdi, devices, host_options, mount_config
 from flota.worker.runtime.configuration.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, BadProgram, Container, ContainerError
+from flota.worker.runtime.container_mounts import ContainerMounts, on_host
 from flota.worker.runtime.execution import entrypoint, monitor, start_failures
 from flota.worker.runtime.execution.monitor import Record
 from flota.worker.runtime.execution.oci import NO_REASON, Program
 from flota.worker.runtime.filesystem import (
-    engine_socket,
     mount_points,
     mounted_passwd,
     mounts,
-    network_shares,
     rootfs,
-    rootfs_paths,
 )
 from flota.worker.runtime.filesystem.image_lookups import ImageLookups
 from flota.worker.runtime.filesystem.rootfs import ContainerPaths
@@ -55,13 +44,6 @@ from flota.worker.runtime.machine import Machine
 from flota.worker.runtime.security.seccomp_cache import Filters
 from flota.worker.runtime.security.user_namespace import UserNamespace
 from flota.worker.runtime.security.users import Account
-from flota.worker.runtime.storage import image_volumes, new_volumes, project_mounts, shipped_files
-from flota.worker.runtime.storage.kept_files import carry_over
-from flota.worker.volumes import driver_mounts, implicit
-from flota.worker.volumes.copy_up import LIST_FOLDER
-from flota.worker.volumes.filling import copy_up
-from flota.worker.volumes.project_folders import ProjectFolders
-from flota.worker.volumes.refresh import SHIPPED_FILE, Mode, read_listing
 from flota.worker.volumes.store import Volumes
 
 # The maximum number of concurrent creations. It is large enough for each step to be batched (base/threads.py).
@@ -97,14 +79,16 @@ class Maker:
         write_bundle = partial(self._write_bundle, container, paths)
         replaces_passwd = any(file.path == mounted_passwd.PATH for file in container.files)
         async with self._limiter.slot():
-            has_volumes = container.image.volumes or container.task.inherited_volumes.directories
+            has_volumes = container.image.volumes or kept_paths.inherited(container.task.inherited_volumes)
             if not (container.task.spec.container.mounts or has_volumes or replaces_passwd):
                 config, fault = await self.mounter.call(lambda: write_bundle(*assemble(), []))
                 return await self._finish(container, paths, config, fault), False
             account, own = await self.mounter.call(assemble)
         has_new_volume = await asyncio.to_thread(new_volumes.needs_one, container, self.volumes)
         # Volumes may be slow: they copy the image's files, or are mounted from a server.
-        wanted = await self._wanted_mounts(container, paths, account)
+        wanted = await ContainerMounts(
+            container, paths, account, users, self.volumes, self.mounter, self.docker_socket
+        ).wanted()
         account = await mounted_passwd.with_home(account, (*own, *wanted))
         has_new_volume = has_new_volume or await new_volumes.is_any_empty(container, self.volumes)
         async with self._limiter.slot():
@@ -180,7 +164,7 @@ class Maker:
             names = cdi.chosen(catalogue, given, of_service=bool(container.task.service_id))
             cdi.add(config, catalogue, names)
         targets = frozenset(mount["destination"] for mount in config["mounts"])
-        restricted = _on_host(account, users) if account.uid else None
+        restricted = on_host(account, users) if account.uid else None
         if fault := self._lookups.program_fault(container, paths.rootfs, targets, restricted):
             if fault.is_certain and (container.task.standby or container.task.on_trial):
                 # The old task still serves. Only a rejection keeps it, whatever the order and the failure action.
@@ -195,237 +179,6 @@ class Maker:
 
     async def _place(self, container: Container, monitor_pid: int) -> None:
         await self.cgroup_thread.finish(partial(self.cgroups.add, container.task, monitor_pid))
-
-    async def _wanted_mounts(self, container: Container, paths: ContainerPaths, account: Account) -> list[HostMount]:
-        """The spec's mounts, and an anonymous volume for each one that the image declares."""
-        spec, plan = container.task.spec.container, container.image_volumes
-        if container.task.service_id and not container.volumes_from:
-            await self._carry_over(container, paths)
-            await in_thread(image_volumes.choose, container, paths, self._places(paths))
-        result, writer = [], _on_host(account, self._users_of(container))
-        for number, mount in enumerate(spec.mounts):
-            if mount.type == Mount.TYPE_BIND:
-                result.append(await network_shares.call(Path(mount.source), partial(self._bind, mount, writer)))
-                await network_shares.until_it_answers(Path(mount.source))
-            elif mount.type == Mount.TYPE_TMPFS:
-                result.append(mount_config.tmpfs(mount))
-            elif mount.type == Mount.TYPE_IMAGE:
-                result.append(await self._image(container, mount, paths, number, account))
-            else:
-                result.append(await self._volume(container, mount, paths, number, account))
-        if plan.merged:
-            await in_thread(image_volumes.make_merged, container, paths, result, self._users_of(container))
-        taken = {one.target for one in result} | plan.merged
-        for number, path in enumerate(dict.fromkeys((*container.image.volumes, *plan.kept)), len(result)):
-            if path not in taken:
-                seed = await self._seed_beneath(container, path, paths, account)
-                result.append(await self._image_volume(container, path, paths, number, seed))
-        return [*result, *(_cover_of_list(path, account) for path in sorted(plan.listed))]
-
-    async def _carry_over(self, container: Container, paths: ContainerPaths) -> None:
-        """Turn the directories into volumes before the container mounts them, as their former task may do that too."""
-        task = container.task
-        for directories in (task.inherited_volumes.directories, container.image_volumes.kept):
-            for path, directory in list(directories.items()):
-                directories[path] = await carry_over(self.volumes, self._places(paths), task, path, directory)
-
-    async def _seed_beneath(
-        self, container: Container, path: str, paths: ContainerPaths, account: Account
-    ) -> shipped_files.Seed | None:
-        kept = container.image_volumes.kept.get(path, "")
-        if path in container.image.volumes or not kept.startswith(NAMED) or container.again or container.volumes_from:
-            return None
-        data = self._places(paths).data(kept)
-        return await self.mounter.call(shipped_files.seed_beneath, container, paths, path, data, account)
-
-    async def _image_volume(
-        self,
-        container: Container,
-        path: str,
-        paths: ContainerPaths,
-        number: int,
-        seed: shipped_files.Seed | None = None,
-    ) -> HostMount:
-        """Mount a VOLUME, or shipped files from their `seed`.
-
-        An implicit volume gets its other files when the former task has stopped (kept_files.py).
-        """
-        task, name = container.task, container.image_volumes.kept.get(path, "").partition(NAMED)[2]
-        mount = Mount(type=Mount.TYPE_VOLUME, target=path, source=name, volume_labels=labels_for(task, path))
-        is_new = bool(name) and await in_thread(self.volumes.get, name) is None
-        content, image_id = rootfs_paths.resolve(paths.rootfs, path), container.image_id
-        if seed is not None:
-            content, image_id = Path(seed.content), seed.version
-        data = await self._data(container, mount, paths, number, content)
-        part = await self._single_file(container, mount, number, data) if seed is None else ""
-        if name and task.inherited_volumes.makes_volumes and not (container.again or container.volumes_from or part):
-            is_other_image = not (await in_thread(read_listing, data)).image_id.startswith(image_id)
-            is_receiving = await in_thread(self._is_replacing_files, container, paths, mount)
-            has_files = seed is not None or await in_thread(image_volumes.holds_files, content)
-            if has_files and not image_id.startswith(SHIPPED_FILE):
-                container.image_volumes.listed.add(path)
-            if is_other_image and not is_receiving and has_files:
-                mode = Mode.NOTE if is_new else Mode.ADD_PROGRAMS
-                async with self.volumes.lock(name):
-                    await implicit.refresh(mode, content, data, (image_id, ""), (), self._users_of(container))
-        mount.volume_subpath = shipped_files.file_name(mount) if image_id.startswith(SHIPPED_FILE) else part
-        return await self._mount_data(container, mount, paths, number, data)
-
-    async def _single_file(self, container: Container, mount: Mount, number: int, data: Path) -> str:
-        """Return the file to mount in place of an implicit volume's root; empty unless it was a shipped file."""
-        is_implicit = service_of_implicit(mount.source) or number in container.volume_data
-        return await in_thread(shipped_files.single_file, data, mount) if is_implicit else ""
-
-    def _places(self, paths: ContainerPaths) -> image_volumes.Places:
-        return image_volumes.Places(paths.state.parent, self.volumes.directory)
-
-    def _bind(self, mount: Mount, writer: Account) -> HostMount:
-        if not mount.read_only:
-            ProjectFolders(self.volumes.directory).give(mount.source, writer.uid, writer.gid)
-        return mount_config.bind(engine_socket.redirected(mount, self.docker_socket))
-
-    async def _image(
-        self, container: Container, mount: Mount, paths: ContainerPaths, number: int, account: Account
-    ) -> HostMount:
-        """Mount an image straight from its layers, so that only changed files take further space."""
-        place = paths.bundle / "images" / str(number)
-        whole, empty = place / "whole", place / "empty"
-        for directory in (whole, empty):
-            await in_thread(directory.mkdir, parents=True)
-        users = self._users_of(container)
-        layers, writes = container.mounted[mount.source], mount.image_writable and not mount.read_only
-        path = mount_config.target(mount.target)
-        is_seed = writes and container.image_volumes.kept.get(path, "").startswith(NAMED)
-        own = paths.state / ("seeds" if is_seed else "images") / str(number)
-        if writes and container.volumes_from and not is_seed:
-            of_task = paths.bundle.with_name(container.volumes_from)
-            config = json.loads(await in_thread((of_task / paths.config.name).read_bytes))
-            if config["process"]["user"]["uid"] == account.uid:
-                shared = of_task / "images" / str(number) / ("part" if mount.image_subpath else "whole")
-                return mount_config.directory(mount, str(shared), read_only=False)
-            # Two users could not write to each other's files. The step's copy is saved too (written_copies.py).
-            own = paths.state.with_name(container.volumes_from) / "images" / f"{number}-{secrets.token_hex(4)}"
-        if writes:
-            await self.mounter.call(
-                project_mounts.mount_writable, self.mounter, whole, layers, own, users, container.again
-            )
-        else:
-            await self.mounter.call(
-                project_mounts.make_mount_points, empty, mount, container.task.spec.container.mounts
-            )
-            await self.mounter.call(self.mounter.lowers, whole, empty, layers, users.inside if users else None)
-        part = place / "part" if mount.image_subpath else whole
-        if mount.image_subpath:
-            try:
-                await self.mounter.call(mounts.bind_inside, whole, mount.image_subpath, part)
-            except OSError as error:
-                raise BadContainer(
-                    f"invalid image-subpath {mount.image_subpath!r} of image {mount.source}: {error.strerror}"
-                ) from None
-        if writes and account.uid:
-            await to_the_end(asyncio.to_thread(project_mounts.give_files, part, account, users))
-            # After a reboot, this time tells those copies from the program's writes (written_copies.py).
-            await in_thread(os.utime, own)
-        if not is_seed:
-            return mount_config.directory(mount, str(part), read_only=not writes)
-        seed = await self.mounter.call(shipped_files.seed_of, place, whole, mount, layers, account.uid, account.gid)
-        await in_thread(shipped_files.write_seed, place, seed)
-        return await self._image_volume(container, path, paths, number, seed)
-
-    def _is_replacing_files(self, container: Container, paths: ContainerPaths, mount: Mount) -> bool:
-        left = container.task.inherited_volumes
-        former = left.directories.get(mount_config.target(mount.target))
-        if former is None or former == NAMED + mount.source or left.starts_beside:
-            return False
-        return image_volumes.holds_files(self._places(paths).data(former))
-
-    def _gets_list(self, container: Container, paths: ContainerPaths, mount: Mount, data: Path) -> bool:
-        """Whether the volume has a list of the image's files, or is about to receive one with the former files."""
-        left, path = container.task.inherited_volumes, mount_config.target(mount.target)
-        former = left.directories.get(path) if path in container.image_volumes.kept and not left.starts_beside else None
-        return implicit.has_image_files(data) or (
-            former is not None and implicit.has_image_files(self._places(paths).data(former))
-        )
-
-    async def _volume(
-        self, container: Container, mount: Mount, paths: ContainerPaths, number: int, account: Account
-    ) -> HostMount:
-        content = rootfs_paths.resolve(paths.rootfs, mount_config.target(mount.target))
-        data = await self._data(container, mount, paths, number, content)
-        if DATA_FOLDER in mount.volume_labels:
-            writer = None if mount.read_only else account
-            await network_shares.call(data, partial(project_mounts.prepare_data_folder, data, mount, writer))
-        if not mount.volume_subpath and (file := await self._single_file(container, mount, number, data)):
-            mount = copy.deepcopy(mount)
-            mount.volume_subpath = file
-        return await self._mount_data(container, mount, paths, number, data)
-
-    async def _data(
-        self, container: Container, mount: Mount, paths: ContainerPaths, number: int, content: Path
-    ) -> Path:
-        """Return the directory of a volume. An empty one is filled from `content`."""
-        users = self._users_of(container)
-        kept = container.image_volumes.kept.get(mount_config.target(mount.target))
-        if mount.source:
-            if kept:
-                # The volume gets the files of the VOLUME's former directory, not those of the image.
-                mount = copy.deepcopy(mount)
-                mount.volume_nocopy |= await in_thread(self._is_replacing_files, container, paths, mount)
-            data = await self.volumes.use(
-                container.id, mount, content, users, new_options=bool(container.task.service_id)
-            )
-        elif number in container.volume_data:
-            data = container.volume_data[number]
-        elif options := mount.volume_driver.options:
-            if fault := fault_of_options(mount.target, options):
-                raise BadContainer(fault)
-            data = paths.bundle / "volumes" / str(number) / "_data"
-            await in_thread(data.mkdir, parents=True)
-            await to_the_end(driver_mounts.mount(mount.target, options, data))
-            if not mount.volume_nocopy:
-                await copy_up(content, data, users)
-        else:
-            data = paths.state.with_name(container.volumes_from or container.id) / "volumes" / str(number) / "_data"
-            if kept:
-                data = self._places(paths).data(kept)
-            if not await in_thread(exists, data):
-                await in_thread(data.mkdir, parents=True)
-                await in_thread(data.chmod, 0o755)
-                if not mount.volume_nocopy:
-                    await copy_up(content, data, users)
-        return data
-
-    async def _mount_data(
-        self, container: Container, mount: Mount, paths: ContainerPaths, number: int, data: Path
-    ) -> HostMount:
-        if not mount.volume_subpath and await network_shares.call(
-            data, partial(self._gets_list, container, paths, mount, data)
-        ):
-            container.image_volumes.listed.add(mount_config.target(mount.target))
-        if (users := self._users_of(container)) is not None:
-            data = users.inside(data)
-        if not mount.volume_subpath:
-            return mount_config.directory(mount, str(data))
-        part = paths.bundle / "mounts" / str(number)
-        try:
-            await self.mounter.call(mounts.bind_inside, data, mount.volume_subpath, part)
-        except OSError as error:
-            raise BadContainer(
-                f"invalid volume-subpath {mount.volume_subpath!r} of volume {mount.source}: {error.strerror}"
-            ) from None
-        return mount_config.directory(mount, str(part))
-
-
-def _cover_of_list(path: str, account: Account) -> HostMount:
-    """Hide the list of the image's files, so that no program serves it, copies it to another volume, or changes it."""
-    cover = Mount(target=f"{path}/{LIST_FOLDER}", tmpfs_mode=0o755, tmpfs_size_bytes=4096)
-    cover.tmpfs_options.extend([f"uid={account.uid}", f"gid={account.gid}"])
-    return mount_config.tmpfs(cover)
-
-
-def _on_host(account: Account, users: UserNamespace | None) -> Account:
-    uid, gid = (users.ids.first_user, users.ids.first_group) if users is not None else (0, 0)
-    return Account(uid + account.uid, gid + account.gid, tuple(gid + group for group in account.groups), "")
 
 
 def _locate_dotted_program(process: dict[str, Any], container: Container, paths: ContainerPaths) -> None:

@@ -9,7 +9,7 @@ A container outlives the worker that created it: `stop` leaves them running, and
 authoritative (RUN/tasks/ID, STATE/tasks/ID, see rootfs.py); the state in memory is derived from them.
 
 Commands in containers are in commands.py, access to their files in roots.py, and their directories in directories.py.
-The files that outlast them are in kept_files.py, and the repairs of the host in host_repairs.py.
+The files that outlast them are in kept_files/, and the repairs of the host in host_repairs.py.
 The runtime never decides when a container starts or stops, and knows nothing about images, networks and health checks.
 """
 
@@ -37,6 +37,10 @@ from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.tasks_pb2 import TaskStats
 from flota.v1.types_pb2 import ResourceRequirements, Throttle
 from flota.worker.files import private_directories
+from flota.worker.kept_files.carry_over import CarryOver
+from flota.worker.kept_files.implicit_volumes import ImplicitVolumes
+from flota.worker.kept_files.node_files import KeptFiles
+from flota.worker.kept_files.saving import Saving
 from flota.worker.logs.rotation import Rotation, Rule
 from flota.worker.logs.shipping.shipper import Shipper
 from flota.worker.runtime import machine
@@ -74,7 +78,6 @@ from flota.worker.runtime.security import apparmor, user_namespace
 from flota.worker.runtime.security.capabilities import effective
 from flota.worker.runtime.security.seccomp_cache import Filters
 from flota.worker.runtime.security.user_namespace import UserNamespace
-from flota.worker.runtime.storage.kept_files import KeptFiles
 from flota.worker.runtime.workspace import Workspace
 from flota.worker.volumes.store import Volumes
 
@@ -124,9 +127,9 @@ class Runtime:
         self.take_memory_sample: Callable[[], dict[str, int] | None] = lambda: None
         self.described_devices = cdi.Reader()
         self.volumes = Volumes(state_directory.absolute() / "volumes")
-        self.kept_files = KeptFiles(
-            self._directories, self.volumes, self._in_thread, lambda: self._maker.users, lambda: self._mounter
-        )
+        implicit = ImplicitVolumes(self._directories, self.volumes, lambda: self._maker.users)
+        carrying = CarryOver(self._directories, self.volumes, implicit, lambda: self._mounter)
+        self.kept_files = KeptFiles(implicit, carrying, Saving(self._directories, self.volumes))
 
     async def start(self) -> None:
         """Check and prepare the machine. Raises RuntimeUnavailable."""

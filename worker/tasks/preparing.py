@@ -10,6 +10,7 @@ from flota.overlay import OverlayError, Sandbox
 from flota.specs.containers.container_settings import command_line
 from flota.specs.images.image_ownership import why_refused
 from flota.specs.rules.images import same_registry
+from flota.specs.volumes.kept_paths import KeptPaths, note_prepared
 from flota.specs.volumes.swaps import node_volume_names
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
@@ -39,11 +40,11 @@ async def prepare_with_steps(
     volume_data: Mapping[int, Path] | None = None,
     *,
     restarts_in_place: bool = False,
-    kept_volumes: Mapping[str, str] | None = None,
+    kept: KeptPaths | None = None,
 ) -> tuple[PreparedTask, list[Container]]:
     """Create the task's container (for `volume_data`, see Container). After a failure the caller must clean up.
 
-    `kept_volumes` are the directories that an earlier container of the task has had.
+    `kept` are the places that an earlier container of the task has had.
 
     For `steps`, the images are fetched and the containers are configured but not created. Raises ContainerError,
     OverlayError, FlotaError. Some errors are permanent, such as BadContainer, BadAddress and ImageNotFound.
@@ -115,7 +116,7 @@ async def prepare_with_steps(
         parts.options,
         volume_data or {},
         image_id=image.id,
-        image_volumes=ImageVolumes(dict(kept_volumes or {})),
+        image_volumes=ImageVolumes(dict(kept or {})),
     )
     described = [
         await parts.payloads.expanding(task, partial(_step, task, step, of_steps.get(step.image, image), main, parts))
@@ -124,8 +125,7 @@ async def prepare_with_steps(
     if task.HasField("one_off") and parts.free_spare_space is not None:
         await parts.free_spare_space()
     has_new_volume = await parts.containers.create(main)
-    prepared.knows_kept_volumes = True
-    prepared.kept_volumes.update(main.image_volumes.kept)
+    note_prepared(prepared, main.image_volumes.kept)
     apart = (path for path in image.config.volumes if path not in main.image_volumes.merged)
     prepared.hidden_volumes.extend(hidden_volumes(container.mounts, apart))
     prepared.checks_early = not may_have_run and checks_early(task, prepared.healthcheck, has_new_volume=has_new_volume)

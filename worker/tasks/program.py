@@ -6,6 +6,7 @@ The controller decides when each of these steps runs.
 import signal
 
 from flota.specs.services.hooks import steps_of
+from flota.specs.volumes import kept_paths
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.runtime.container import Container
@@ -50,9 +51,9 @@ class Program:
 
     async def prepare(self, task: Task, status: TaskStatus, *, restarts_in_place: bool = False) -> None:
         """Create the container. Raises the errors of `prepare_with_steps`."""
-        kept = status.container.kept_volumes
+        kept = kept_paths.reported(status.container)
         self.prepared, self._steps = await prepare_with_steps(
-            task, self._parts, steps_of(task), restarts_in_place=restarts_in_place, kept_volumes=kept
+            task, self._parts, steps_of(task), restarts_in_place=restarts_in_place, kept=kept
         )
 
     async def create_again(self, task: Task, status: TaskStatus) -> None:

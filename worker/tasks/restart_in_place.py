@@ -12,6 +12,7 @@ import structlog
 from flota.overlay import OverlayError
 from flota.rpc.errors import FlotaError
 from flota.v1.objects_pb2 import Task
+from flota.worker.kept_files.task_copies import hand_on_writes, save_writes
 from flota.worker.runtime.container import ContainerError
 from flota.worker.tasks.config_renewal import ConfigRenewal
 from flota.worker.tasks.dependencies import TaskDependencies
@@ -21,7 +22,6 @@ from flota.worker.tasks.restarting import LocalRestarts
 from flota.worker.tasks.state_machine import RUNNING, Outcome
 from flota.worker.tasks.status import StatusTracker
 from flota.worker.tasks.teardown import Teardown
-from flota.worker.tasks.written_files import hand_on_writes, save_writes
 
 _log = structlog.get_logger("tasks")
 
@@ -84,8 +84,8 @@ class RestartInPlace:
     async def _restart(self, post_start: Callable[[], Awaitable[Outcome | None]]) -> Outcome | None:
         """Start the program in a new container. Return an outcome if its `post_start` hooks fail."""
         self.teardown.note_resources()
-        await hand_on_writes(self.task(), self.status.current, self.parts.files)
-        await save_writes(self.task(), self.status.current, self.parts.files)
+        await hand_on_writes(self.task(), self.status.current, self.parts.files.saving)
+        await save_writes(self.task(), self.status.current, self.parts.files.saving)
         await self.program.remove_ended_container()
         self.teardown.forget_stop()
         self.configs.mark_current()

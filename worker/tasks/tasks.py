@@ -20,18 +20,19 @@ from flota.specs.networks.listening_ports import (
     reported_ports,
 )
 from flota.specs.task_states import is_replica, is_sent_as_set_aside, short_name
+from flota.specs.volumes import kept_paths
 from flota.specs.volumes.claims import Claims, claims_of
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import ContainerHealth, OnLoss, TaskState, TaskStatus
 from flota.worker import metrics
+from flota.worker.kept_files.task_directories import save_latest
 from flota.worker.runtime.container import ContainerState
 from flota.worker.tasks.adoption import Found
 from flota.worker.tasks.clients import Clients
 from flota.worker.tasks.controller import Controller, Owner
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.journal import Journal, Remembered
-from flota.worker.tasks.saved_volumes import save_latest
 from flota.worker.tasks.state_machine import COMPLETE, READY, RUNNING, STARTING, is_over
 from flota.worker.tasks.template import as_it_runs
 
@@ -64,7 +65,7 @@ class Tasks:
             observed=self._observed,
             record_ending=self._record_ending,
             predecessor=self._predecessor,
-            kept_directories=lambda: {one for other in self._controllers.values() for one in other.kept_directories},
+            kept_volumes=lambda: {one for other in self._controllers.values() for one in other.kept_volumes},
             recorded=journal.written,
             sync_status=journal.sync,
         )
@@ -278,7 +279,7 @@ class Tasks:
         or a stopping writer of the same volumes. A start-first or waking task waits only if it has writable mounts.
         """
         task = successor.task
-        takes_over = task.inherited_volumes.directories and not task.inherited_volumes.starts_beside
+        takes_over = kept_paths.inherited(task.inherited_volumes) and not task.inherited_volumes.starts_beside
         writes = claims_of(task).written.mounts or takes_over
         if not task.service_id or not (writes or (task.replaces and not task.on_trial)):
             return None

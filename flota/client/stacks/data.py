@@ -7,8 +7,8 @@ import grpc
 from flota.client.session import failure_of
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.task_states import is_wanted
+from flota.specs.volumes import kept_paths
 from flota.specs.volumes.implicit import service_of_implicit
-from flota.specs.volumes.kept_files import NAMED
 from flota.specs.volumes.kept_names import original_of, service_of_saved
 from flota.v1.control_pb2 import RemoveSecretRequest
 from flota.v1.objects_pb2 import Service, Task
@@ -34,17 +34,16 @@ async def name_left_files(session: Session, stack: str, tasks: Sequence[Task], r
 
     The implicit volumes that those use have a finding. The unwritten ones are about to be deleted.
     """
-    used = {one for task in tasks if is_wanted(task) for one in task.status.container.kept_volumes.values()}
-    reports = [task.status.container for task in tasks]
-    written = {one.kept_volumes.get(path) for one in reports for path in one.held_volumes}
-    used |= {volume for one in reports for volume in one.kept_volumes.values()} - written
+    reports = [(task, kept) for task in tasks for kept in kept_paths.reported(task.status.container).values()]
+    written = {kept.volume for _, kept in reports if kept_paths.is_held(kept)}
+    used = {kept.volume for task, kept in reports if is_wanted(task) or kept.volume not in written}
     try:
         volumes = (await planned(session, stack)).volumes
     except grpc.aio.AioRpcError as error:
         reporter.warn(f"could not check which volumes stay: {error.details()}")
         return
     for one in volumes:
-        is_former = service_of_implicit(original_of(one.name) or one.name) and NAMED + one.name not in used
+        is_former = service_of_implicit(original_of(one.name) or one.name) and one.name not in used
         if is_former or service_of_saved(one.name):
             removal = f"flota volume rm --node {shell_words(one.node, one.name)}"
             reporter.warn(f"files that tasks have written stay in volume {one.name}; to delete them: {removal}")

@@ -1,10 +1,7 @@
 """Relates the VOLUMEs of an image, and shipped files, to the mounts of a service. Pure.
 
-A task reports the directory of each VOLUME that the next one takes over. Its name is "volume:NAME" for an implicit
-volume (implicit.py), or for a named one that has received the files. It is "TASK-ID/volumes/NUMBER" for one of several
-replicas, and for a task from before release 0.12.0.
-
-See docs/reference/storage.md.
+A *kept path* is a VOLUME, or a path with shipped files, whose content the next task takes over. A task reports a record
+for each (kept_paths.py). See docs/reference/storage.md.
 """
 
 from collections.abc import Iterable, Sequence
@@ -12,6 +9,7 @@ from pathlib import PurePosixPath
 
 from flota.specs.containers.container_settings import absolute_path
 from flota.specs.volumes.claims import claims_in, keeps_writes
+from flota.specs.volumes.kept_paths import reported
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import ContainerStatus, Mount
 
@@ -76,7 +74,8 @@ def may_receive(mount: Mount) -> bool:
 def ending_volumes(status: ContainerStatus) -> list[str]:
     """The VOLUMEs without a mount whose files may matter, and that no later task takes over."""
     paths = (*status.unmounted_volumes, *(one.image_path for one in status.hidden_volumes))
-    return [path for path in paths if path not in status.kept_volumes and not is_transient(path)]
+    kept = reported(status)
+    return [path for path in paths if path not in kept and not is_transient(path)]
 
 
 def remedies(path: str) -> str:

@@ -10,6 +10,7 @@ from flota.manager.store import ReadTables
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another
+from flota.specs.volumes import kept_paths
 from flota.specs.volumes.image_volumes import is_given_up, mount_at
 from flota.v1.objects_pb2 import PreviousVolumes, Service, Task
 
@@ -77,9 +78,10 @@ def left_given_up(after: Service, tables: ReadTables) -> list[str]:
 
 def replaced_by(service: Service, tasks: Iterable[Task]) -> list[str]:
     """Name the volumes with the edited files that the service's version has replaced. No rollback puts them back."""
-    own = (one for one in tasks if one.status.container.replaced_files and not is_another(one.spec, service.spec.task))
+    own = (one for one in tasks if kept_paths.has_reported(one) and not is_another(one.spec, service.spec.task))
+    paths = (kept for task in own for kept in kept_paths.reported(task.status.container).values())
     return [
         f"the rollback does not put back the changed files in {path} that the update has replaced, "
         f"which are in volume {name}"
-        for path, name in sorted(pair for task in own for pair in task.status.container.replaced_files.items())
+        for path, name in sorted({(kept.path, kept.replaced_volume) for kept in paths if kept.replaced_volume})
     ]

@@ -29,6 +29,7 @@ from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.services.task_images import images_of
 from flota.specs.task_states import is_terminal
+from flota.specs.volumes import kept_paths
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 
@@ -59,7 +60,7 @@ def may_stop_first(new: Task, others: Collection[Task], world: World) -> bool:
 def _checks_inheritance(new: Task, others: Iterable[Task]) -> bool:
     """Whether the node may still reject an update's task, as it would not take over the files in a VOLUME."""
     left = new.inherited_volumes
-    is_checked = bool(left.directories and left.image_id) and new.node_id == left.node_id
+    is_checked = bool(left.image_id and kept_paths.inherited(left)) and new.node_id == left.node_id
     return is_checked and not is_prepared(new) and any(map(is_started_and_wanted, others))
 
 

@@ -58,6 +58,7 @@ from flota.specs.services.service_tasks import (
 )
 from flota.specs.sort_keys import slot_order
 from flota.specs.task_states import is_presumed_lost, is_replica, is_terminal
+from flota.specs.volumes import kept_paths
 from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.implicit import implicit_mounts
 from flota.v1.objects_pb2 import Service, Task
@@ -279,7 +280,8 @@ def new_slot_task(service: Service, key: Key, world: World, desired: Desired, wh
     if is_replica(task) and image_volumes.is_covered(service):
         stored = world.tables.services.get(service.id) or service
         task.inherited_volumes.CopyFrom(image_volumes.inheritance(stored, task.spec, world.tables))
-        task.implicit_mounts.extend(one for one in implicit_mounts(stored) if one.target in task.inherited_volumes.held)
+        held = kept_paths.held(kept_paths.inherited(task.inherited_volumes))
+        task.implicit_mounts.extend(one for one in implicit_mounts(stored) if one.target in held)
     if not is_job(service):
         task_ports.set_ports(task, service, world)
     return task

@@ -20,6 +20,7 @@ from flota.specs.services.quorums import has_members
 from flota.specs.services.service_tasks import ended_as_expected
 from flota.specs.syntax.wait_for_ports import declared_ports
 from flota.specs.task_states import is_wanted
+from flota.specs.volumes import kept_paths
 from flota.specs.volumes.claims import Kind, claims_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateConfig
@@ -152,7 +153,7 @@ class Progress:
 
 def _has_local_data(task: Task) -> bool:
     is_local = (claim.kind is not Kind.SHARE for claim in claims_of(task).reusable.written)
-    return any(is_local) or bool(task.status.container.held_volumes)
+    return any(is_local) or bool(kept_paths.held(kept_paths.reported(task.status.container)))
 
 
 def up_to_date_task(service: Service, slot: Slot, world: World) -> Task | None:

@@ -19,7 +19,7 @@ from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
 from flota.specs.syntax.pairs import join_fields
 from flota.specs.task_states import has_run
-from flota.specs.volumes import failover
+from flota.specs.volumes import failover, kept_paths
 from flota.specs.volumes.claims import all_mounts
 from flota.specs.volumes.failover import may_leave
 from flota.v1.objects_pb2 import BindHome, Node, Service, Task
@@ -276,7 +276,7 @@ def written_copies(view: View, service: Service) -> Findings:
         return
     name = service.spec.annotations.name
     running = _running(view, service)
-    for path in sorted({path for one in running for path in one.written_paths if path not in one.kept_volumes}):
+    for path in sorted({path for one in running for path in one.written_paths if path not in kept_paths.reported(one)}):
         text = f"service {name} has written to its copy of {path}: its next task starts without those files"
         # An empty volume at the path itself would take the place of the shipped files.
         fix = f"if it writes to {path}/FOLDER, {_how_to_mount(service, f'{path}/FOLDER')}"

@@ -1870,7 +1870,7 @@ class InheritedVolumes(_message.Message):
     """The node also makes implicit volumes for the task's writable image mounts, as no other task runs beside it."""
     @_builtins.property
     def directories(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """That task's ContainerStatus.kept_volumes and held_volumes, without the disposable ones."""
+        """That task's kept paths, without the disposable ones. Read them with specs/volumes/kept_paths.py."""
 
     @_builtins.property
     def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...

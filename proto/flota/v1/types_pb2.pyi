@@ -2238,26 +2238,6 @@ class ContainerStatus(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
-    class KeptVolumesEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.str
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.str = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    @_typing.final
     class NodeVolumeNamesEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -2279,6 +2259,26 @@ class ContainerStatus(_message.Message):
 
     @_typing.final
     class LeftFilesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class KeptVolumesEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         KEY_FIELD_NUMBER: _builtins.int
@@ -2344,12 +2344,13 @@ class ContainerStatus(_message.Message):
     LISTENING_UDP_PORTS_FIELD_NUMBER: _builtins.int
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
-    KEPT_VOLUMES_FIELD_NUMBER: _builtins.int
-    HELD_VOLUMES_FIELD_NUMBER: _builtins.int
+    KEPT_PATHS_FIELD_NUMBER: _builtins.int
     IMAGE_ID_FIELD_NUMBER: _builtins.int
     NODE_VOLUME_NAMES_FIELD_NUMBER: _builtins.int
     WRITTEN_PATHS_FIELD_NUMBER: _builtins.int
     LEFT_FILES_FIELD_NUMBER: _builtins.int
+    KEPT_VOLUMES_FIELD_NUMBER: _builtins.int
+    HELD_VOLUMES_FIELD_NUMBER: _builtins.int
     SEEDED_VOLUMES_FIELD_NUMBER: _builtins.int
     EDITED_VOLUMES_FIELD_NUMBER: _builtins.int
     REPLACED_FILES_FIELD_NUMBER: _builtins.int
@@ -2380,7 +2381,7 @@ class ContainerStatus(_message.Message):
     """The program has closed all its listening ports, and has gone on running."""
     ports_unknown: _builtins.bool
     image_id: _builtins.str
-    """With `kept_volumes`: the id of the container's image."""
+    """With `kept_paths`: the id of the container's image."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp:
         """When the container's main process was started."""
@@ -2430,14 +2431,8 @@ class ContainerStatus(_message.Message):
         """The paths of the image's VOLUMEs that no mount keeps, except hidden_volumes."""
 
     @_builtins.property
-    def kept_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """By the path of a VOLUME that is empty in the image: the directory that the next task can take over, as
-        "TASK-ID/volumes/NUMBER", or as "volume:NAME" once a named volume has received its files.
-        """
-
-    @_builtins.property
-    def held_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The paths of the `kept_volumes` that hold files."""
+    def kept_paths(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeptPath]:
+        """The VOLUMEs and shipped files whose content the next task can take over. Read them with specs/volumes/kept_paths.py."""
 
     @_builtins.property
     def node_volume_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -2454,17 +2449,17 @@ class ContainerStatus(_message.Message):
         """
 
     @_builtins.property
-    def seeded_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The paths of the `kept_volumes` that also have files of the image."""
+    def kept_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """`kept_paths` as release 0.12.0 writes and reads them. A place is "volume:NAME" or the task's directory."""
 
     @_builtins.property
-    def edited_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The paths of the `seeded_volumes` in which a task has written to such a file."""
-
+    def held_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
-    def replaced_files(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """By the path of one of the `kept_volumes`: the new volume that has the edited files which this task's start replaced."""
-
+    def seeded_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def edited_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def replaced_files(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
         self,
         *,
@@ -2495,23 +2490,108 @@ class ContainerStatus(_message.Message):
         listening_udp_ports: _abc.Iterable[_builtins.int] | None = ...,
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
-        kept_volumes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-        held_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        kept_paths: _abc.Iterable[Global___KeptPath] | None = ...,
         image_id: _builtins.str = ...,
         node_volume_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         written_paths: _abc.Iterable[_builtins.str] | None = ...,
         left_files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        kept_volumes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        held_volumes: _abc.Iterable[_builtins.str] | None = ...,
         seeded_volumes: _abc.Iterable[_builtins.str] | None = ...,
         edited_volumes: _abc.Iterable[_builtins.str] | None = ...,
         replaced_files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "defers_traffic", b"defers_traffic", "edited_volumes", b"edited_volumes", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "front_port_lead", b"front_port_lead", "health_start_period", b"health_start_period", "healthy", b"healthy", "held_volumes", b"held_volumes", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "ipv4_ports", b"ipv4_ports", "kept_volumes", b"kept_volumes", "late_ports", b"late_ports", "left_files", b"left_files", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "ports_unknown", b"ports_unknown", "replaced_files", b"replaced_files", "running_at", b"running_at", "seeded_volumes", b"seeded_volumes", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "stopped_listening", b"stopped_listening", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "unreachable_ports", b"unreachable_ports", "written_paths", b"written_paths"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "defers_traffic", b"defers_traffic", "edited_volumes", b"edited_volumes", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "front_port_lead", b"front_port_lead", "health_start_period", b"health_start_period", "healthy", b"healthy", "held_volumes", b"held_volumes", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "ipv4_ports", b"ipv4_ports", "kept_paths", b"kept_paths", "kept_volumes", b"kept_volumes", "late_ports", b"late_ports", "left_files", b"left_files", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "ports_unknown", b"ports_unknown", "replaced_files", b"replaced_files", "running_at", b"running_at", "seeded_volumes", b"seeded_volumes", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "stopped_listening", b"stopped_listening", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "unreachable_ports", b"unreachable_ports", "written_paths", b"written_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ContainerStatus: _TypeAlias = ContainerStatus  # noqa: Y015
+
+@_typing.final
+class KeptPath(_message.Message):
+    """KeptPath is a VOLUME of the image, or a path with shipped files, whose content outlasts the task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[KeptPath._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_EMPTY: KeptPath._Kind.ValueType  # 0
+        KIND_IMAGE_FILES: KeptPath._Kind.ValueType  # 1
+        """Release 0.12.0 reports shipped files as such too."""
+        KIND_SHIPPED_FOLDER: KeptPath._Kind.ValueType  # 2
+        KIND_SHIPPED_FILE: KeptPath._Kind.ValueType  # 3
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper):
+        """What has filled the place."""
+
+    KIND_EMPTY: KeptPath.Kind.ValueType  # 0
+    KIND_IMAGE_FILES: KeptPath.Kind.ValueType  # 1
+    """Release 0.12.0 reports shipped files as such too."""
+    KIND_SHIPPED_FOLDER: KeptPath.Kind.ValueType  # 2
+    KIND_SHIPPED_FILE: KeptPath.Kind.ValueType  # 3
+
+    class _State:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[KeptPath._State.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STATE_UNWRITTEN: KeptPath._State.ValueType  # 0
+        STATE_WRITTEN: KeptPath._State.ValueType  # 1
+        """It has content that did not come from the image or the commit."""
+
+    class State(_State, metaclass=_StateEnumTypeWrapper): ...
+    STATE_UNWRITTEN: KeptPath.State.ValueType  # 0
+    STATE_WRITTEN: KeptPath.State.ValueType  # 1
+    """It has content that did not come from the image or the commit."""
+
+    PATH_FIELD_NUMBER: _builtins.int
+    VOLUME_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    EDITED_FILES_FIELD_NUMBER: _builtins.int
+    REPLACED_VOLUME_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    """The path in the container."""
+    volume: _builtins.str
+    """An implicit volume, or a named one that has received its files."""
+    directory: _builtins.str
+    """"TASK-ID/volumes/NUMBER", for one of several replicas, and for a task from before 0.12.0."""
+    kind: Global___KeptPath.Kind.ValueType
+    state: Global___KeptPath.State.ValueType
+    replaced_volume: _builtins.str
+    """The volume that has the edited files which this task's start has replaced."""
+    @_builtins.property
+    def edited_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The files of the image or the commit that a task has changed. `path` itself stands for unknown ones."""
+
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        volume: _builtins.str = ...,
+        directory: _builtins.str = ...,
+        kind: Global___KeptPath.Kind.ValueType = ...,
+        state: Global___KeptPath.State.ValueType = ...,
+        edited_files: _abc.Iterable[_builtins.str] | None = ...,
+        replaced_volume: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "place", b"place", "volume", b"volume"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "edited_files", b"edited_files", "kind", b"kind", "path", b"path", "place", b"place", "replaced_volume", b"replaced_volume", "state", b"state", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_place: _TypeAlias = _typing.Literal["volume", "directory"]  # noqa: Y015
+    _WhichOneofArgType_place: _TypeAlias = _typing.Literal["place", b"place"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_place) -> _WhichOneofReturnType_place | None: ...
+
+Global___KeptPath: _TypeAlias = KeptPath  # noqa: Y015
 
 @_typing.final
 class PortStatus(_message.Message):

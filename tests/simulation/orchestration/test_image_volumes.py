@@ -16,10 +16,12 @@ import pytest
 
 from flota.manager.findings import data, nodes
 from flota.manager.homes.placement.image_volumes import bindings
+from flota.specs.volumes.kept_paths import reported
 from flota.v1.types_pb2 import Mount, NodeAvailability, UpdateConfig
 from flota.worker.images.config import ImageConfig
+from flota.worker.kept_files import choice
+from flota.worker.kept_files.places import Places, holds_files, own_directory
 from flota.worker.runtime.filesystem.rootfs import container_paths
-from flota.worker.runtime.storage import image_volumes
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.followed import run_threads_inline
 from tests.simulation.orchestration.homes import DRAIN, errors, machines
@@ -38,7 +40,7 @@ class KernelWithDisk(Kernel):
         super().__init__(machine)
         self.image = ImageConfig(volumes=("/data",))
         self._disk = machine.world.folder / machine.id
-        self.places = image_volumes.Places(self._disk / "tasks", self._disk / "volumes")
+        self.places = Places(self._disk / "tasks", self._disk / "volumes")
 
     async def provide(self, reference, credentials=None, service_id=""):
         return await super().provide(self._world.tags.get(reference, reference))
@@ -48,7 +50,7 @@ class KernelWithDisk(Kernel):
         (paths.rootfs / "data").mkdir(parents=True, exist_ok=True)
         if container.task.spec.container.image == "seeded":
             (paths.rootfs / "data/code").write_text("1")
-        image_volumes.choose(container, paths, self.places)
+        choice.choose(container, paths, self.places)
         for directory in container.image_volumes.kept.values():
             self.places.data(directory).mkdir(parents=True, exist_ok=True)
         await super().create(container)
@@ -59,7 +61,7 @@ class KernelWithDisk(Kernel):
             shutil.rmtree(self.places.states / container_id, ignore_errors=True)
 
     def holds_files(self, directory):
-        return image_volumes.holds_files(self.places.data(directory))
+        return holds_files(self.places.data(directory))
 
     async def save_volume(self, directory, name, labels, *, is_held):
         if self.holds_files(directory):
@@ -89,7 +91,7 @@ class Swarm(FaultySwarm):
     @property
     def rows(self) -> Path:
         [program] = self.programs(self.db)
-        directory = self.store.tasks.get(program.task.id).status.container.kept_volumes["/data"]
+        directory = reported(self.store.tasks.get(program.task.id).status.container)["/data"]
         return program.machine.kernel.places.data(directory) / "rows"
 
     @property
@@ -399,7 +401,7 @@ async def test_the_removal_of_a_node_names_the_files_that_stay_on_it(world, is_w
 async def write_beside_the_images_files(world):
     await world.edit(lambda spec: setattr(spec.task.container, "image", "seeded"))
     for program in world.programs(world.db):
-        (data := program.machine.kernel.places.data(f"{program.task.id}/volumes/0")).mkdir(parents=True)
+        (data := program.machine.kernel.places.data(own_directory("/data", program.task.id, 0))).mkdir(parents=True)
         (data / "rows").write_text("1")
 
 

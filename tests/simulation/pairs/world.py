@@ -17,6 +17,7 @@ from flota.manager.volumes.tracking.bind_tracker import BindTracker
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_transfers_pb2 import CheckTaskResponse
 from flota.worker.images.config import ImageConfig
+from flota.worker.kept_files.places import own_directory
 from flota.worker.runtime.container import ContainerError
 from flota.worker.volumes.transfer.calls import TransferCalls
 from tests.simulation.pairs.promises import Promises
@@ -67,7 +68,7 @@ class Kernel(implicit_kernel.Kernel):
         found = [Mounted(one.target, one.source, self._directory_of(one), not one.read_only) for one in given]
         for number, path in enumerate((*container.image.volumes, *shipped), 10):
             kept = container.image_volumes.kept.get(path)
-            directory = self.places.data(kept or f"{container_id}/volumes/{number}")
+            directory = self.places.data(kept or own_directory(path, container_id, number))
             if kept is None:
                 directory.mkdir(parents=True, exist_ok=True)
             found.append(Mounted(path, "", directory, True))

@@ -1,17 +1,16 @@
 """A fake kernel whose containers have implicit volumes. Its image has an empty VOLUME at /data."""
 
-import asyncio
 import shutil
 from dataclasses import replace
 from types import SimpleNamespace
 
 from flota.specs.volumes.implicit import labels_for
-from flota.specs.volumes.kept_files import NAMED
 from flota.v1.types_pb2 import Mount
 from flota.worker.images.config import ImageConfig
+from flota.worker.kept_files import carry_over, choice
+from flota.worker.kept_files.implicit_volumes import ImplicitVolumes
+from flota.worker.kept_files.places import Places
 from flota.worker.runtime.filesystem.rootfs import container_paths
-from flota.worker.runtime.storage import image_volumes
-from flota.worker.runtime.storage.kept_files import KeptFiles
 from tests.simulation.volumes import world as with_disks
 
 WITHOUT_VOLUME = "app:plain"
@@ -26,43 +25,42 @@ class Kernel(with_disks.Kernel):
 
     @property
     def places(self):
-        return image_volumes.Places(self._machine.disk / "tasks", self._machine.volumes.directory)
+        return Places(self._machine.disk / "tasks", self._machine.volumes.directory)
 
     @property
-    def _kept(self):
-        return KeptFiles(SimpleNamespace(states=self.places.states), self._machine.volumes, asyncio.to_thread)
+    def _implicit(self):
+        return ImplicitVolumes(SimpleNamespace(states=self.places.states), self._machine.volumes)
 
     async def create(self, container):
         task, volumes, disk = container.task, self._machine.volumes, self._machine.disk
         paths = container_paths(disk / "run", self.places.states, disk, container.id)
         (paths.rootfs / "data").mkdir(parents=True, exist_ok=True)
-        for path, directory in list(task.inherited_volumes.directories.items()):
-            task.inherited_volumes.directories[path] = await self.carry_over(task, path, directory)
+        await carry_over.before_mounting(volumes, self.places, container)
         if task.spec.container.image == WITHOUT_VOLUME:
             container = replace(container, image=ImageConfig())
-        image_volumes.choose(container, paths, self.places)
+        choice.choose(container, paths, self.places)
         await super().create(container)
-        for path, directory in container.image_volumes.kept.items():
-            if directory.startswith(NAMED):
-                mount = Mount(source=directory.removeprefix(NAMED), volume_labels=labels_for(task, path))
+        for path, kept in container.image_volumes.kept.items():
+            if kept.volume:
+                mount = Mount(source=kept.volume, volume_labels=labels_for(task, path))
                 await volumes.hold(container.id, mount)
                 await volumes.check_storage(mount)
-            self.places.data(directory).mkdir(parents=True, exist_ok=True)
+            self.places.data(kept).mkdir(parents=True, exist_ok=True)
 
     async def remove(self, container_id, **keep):
         await super().remove(container_id, **keep)
         if not keep.get("keep_log"):
             shutil.rmtree(self.places.states / container_id, ignore_errors=True)
 
-    def holds_files(self, directory):
-        return self._kept.holds_files(directory)
+    def inspect(self, kept):
+        return self._implicit.inspect(kept)
 
-    async def carry_over(self, task, path, directory):
-        return await self._kept.carry_over(task, path, directory)
+    async def carry_over(self, task, kept):
+        return await carry_over.as_volume(self._machine.volumes, self.places, task, kept)
 
-    async def remove_if_unwritten(self, volume):
-        await self._kept.remove_if_unwritten(volume)
+    async def remove_if_unwritten(self, name):
+        await self._implicit.remove_if_unwritten(name)
 
-    async def fill_volume(self, volume, directory):
-        for file in self.places.data(directory).glob("*"):
-            shutil.copy(file, self.places.data(volume))
+    async def fill_volume(self, kept, former):
+        for file in self.places.data(former).glob("*"):
+            shutil.copy(file, self.places.data(kept))

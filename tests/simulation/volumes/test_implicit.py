@@ -12,6 +12,7 @@ from flota.manager.operations.admission.proposal import Intent, Origin
 from flota.manager.operations.services import services
 from flota.specs.rollout.updates import is_rolled_back
 from flota.specs.syntax.mounts import parse_mount
+from flota.specs.volumes.kept_paths import reported
 from flota.v1.types_pb2 import NodeAvailability, UpdateConfig
 from flota.v1.users_pb2 import Owner
 from tests.simulation.orchestration.homes import DRAIN, set_swarm
@@ -41,7 +42,7 @@ class World(with_disks.World):
     @property
     def rows(self):
         [program] = self.programs(self.db)
-        directory = self.store.tasks.get(program.task.id).status.container.kept_volumes["/data"]
+        directory = reported(self.store.tasks.get(program.task.id).status.container)["/data"]
         return program.machine.kernel.places.data(directory) / "rows"
 
     @property

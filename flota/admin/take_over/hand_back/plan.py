@@ -20,7 +20,7 @@ from flota.specs.nodes.node_names import node_name
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.claims import claims_in, claims_of, keeps_writes
 from flota.specs.volumes.image_volumes import is_transient, mount_at, nearest_mount, remedies, target_of
-from flota.specs.volumes.kept_files import only_files
+from flota.specs.volumes.kept_paths import only_files
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, NodeState
 
@@ -309,7 +309,7 @@ def _covered_files(facts: Facts) -> Iterator[str]:
 def _deleted_files(facts: Facts) -> Iterator[str]:
     """Yield a refusal for each VOLUME with files that the stack's removal would delete."""
     for task in facts.tasks:
-        for path in sorted(only_files(task)):
+        for path in only_files(task):
             yield (
                 f"service {task.service_annotations.name} has files in its image's VOLUME {path}, which Docker would "
                 f"not get. First deploy it with a mount: {remedies(path)}"

@@ -6,10 +6,9 @@ import os
 import pytest
 
 from flota.v1.types_pb2 import Driver, Mount
+from flota.worker.kept_files import listing, merging, written_copies
 from flota.worker.runtime.filesystem.directories import Directories
 from flota.worker.runtime.filesystem.rootfs import container_paths
-from flota.worker.runtime.storage import written_copies
-from flota.worker.volumes import merging, refresh
 from flota.worker.volumes.store import Volumes
 
 MOUNT = Mount(target="/data", image_subpath="content", image_writable=True)
@@ -132,10 +131,10 @@ async def test_the_writes_outlast_their_container_on_a_full_disk(tmp_path, volum
 async def test_a_single_file_keeps_the_inode_that_the_next_task_has_mounted(tmp_path, volumes):
     await volumes.create("implicit", Driver(), {})
     data = volumes.mountpoint("implicit")
-    (data / refresh.LIST_FOLDER).mkdir()
-    (data / refresh.LIST).write_text(f'["{refresh.SHIPPED_FILE}1", "", {{}}, {{}}]')
+    (data / listing.LIST_FOLDER).mkdir()
+    (data / listing.LIST).write_text(f'["{listing.Kind.SHIPPED_FILE} 1", "", {{}}, {{}}]')
     (data / "data").write_text("shipped")
     with (data / "data").open() as mounted:
         await written_copies.save(MOUNT, 0, ended_task(tmp_path, "t1", {"": "row"}), volumes, "implicit", None)
         assert mounted.read() == "row"
-    assert sorted(os.listdir(data)) == [refresh.LIST_FOLDER, "data"]
+    assert sorted(os.listdir(data)) == [listing.LIST_FOLDER, "data"]

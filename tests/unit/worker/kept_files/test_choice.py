@@ -8,11 +8,12 @@ import pytest
 from flota.overlay import Sandbox
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import KeptPath
 from flota.worker.images.config import ImageConfig
+from flota.worker.kept_files import carry_over, choice, implicit_volumes, merged_volumes, places
 from flota.worker.runtime.configuration import mount_config
 from flota.worker.runtime.container import BadContainer, Container
 from flota.worker.runtime.filesystem.rootfs import container_paths
-from flota.worker.runtime.storage import image_volumes
 
 
 @pytest.fixture
@@ -31,7 +32,7 @@ def chosen(paths, path, *mounts, volume_data=None, **fields):
     container = Container(
         task, ImageConfig(volumes=(path,)), (), Sandbox(None, "", ()), "host", volume_data=volume_data or {}
     )
-    image_volumes.choose(container, paths, image_volumes.Places(paths.state.parent, paths.skeleton / "volumes"))
+    choice.choose(container, paths, places.Places(paths.state.parent, paths.skeleton / "volumes"))
     return container
 
 
@@ -64,11 +65,11 @@ def test_a_merged_volume_gets_the_mode_of_the_image_until_it_has_files(paths, tm
     container = chosen(paths, "/db/data", "source=db,target=/db")
     (top := tmp_path / "top").mkdir()
     mounted = [mount_config.directory(container.task.spec.container.mounts[0], str(top))]
-    image_volumes.make_merged(container, paths, mounted, None)
+    merged_volumes.make_merged(container, paths, mounted, None)
     assert stat.S_IMODE((top / "data").stat().st_mode) == 0o750
     (top / "data").chmod(0o700)
     (top / "data/rows").touch()
-    image_volumes.make_merged(container, paths, mounted, None)
+    merged_volumes.make_merged(container, paths, mounted, None)
     assert stat.S_IMODE((top / "data").stat().st_mode) == 0o700
 
 
@@ -79,9 +80,9 @@ def test_a_restore_test_sees_a_merged_volume_in_the_restored_data(paths, tmp_pat
 def test_mount_points_are_no_files(tmp_path):
     (tmp_path / "conf").mkdir()
     (tmp_path / "conf/redis.conf").touch()
-    assert not image_volumes.holds_files(tmp_path)
+    assert not places.holds_files(tmp_path)
     (tmp_path / "conf/dump").write_text("1")
-    assert image_volumes.holds_files(tmp_path)
+    assert places.holds_files(tmp_path)
 
 
 def test_a_volume_with_other_files_does_not_take_the_place_of_the_directory(paths):
@@ -90,7 +91,7 @@ def test_a_volume_with_other_files_does_not_take_the_place_of_the_directory(path
         (data / "rows").write_text("1")
     left = {"directories": {"/db/data": "t0/volumes/0"}}
     container = chosen(paths, "/db/data", "source=new,target=/db/data", inherited_volumes=left)
-    assert container.image_volumes.kept == {"/db/data": "volume:new"}
+    assert container.image_volumes.kept == {"/db/data": KeptPath(path="/db/data", volume="new")}
     with pytest.raises(BadContainer, match="the mount of used would hide"):
         chosen(paths, "/db/data", "source=used,target=/db/data", inherited_volumes=left)
 
@@ -105,24 +106,24 @@ def test_a_container_of_an_earlier_release_keeps_only_the_volumes_that_are_empty
     mounts = [{"destination": path, "source": f"{paths.state}/volumes/{number}/_data"} for number, path in targets]
     paths.config.write_text(json.dumps({"mounts": [*mounts, {"destination": "/proc"}]}))
     task = Task(id="t1", spec={"container": {"mounts": [parse_mount("target=/own")]}})
-    assert image_volumes.of_running(task, paths) == {"/db/data": "t1/volumes/2"}
+    assert carry_over.of_running(task, paths) == {"/db/data": KeptPath(path="/db/data", directory="t1/volumes/2")}
 
 
 def test_folders_that_are_too_deep_to_search_count_as_files(tmp_path) -> None:
     (top := tmp_path / "top").mkdir()
     for depth in range(30):
         if depth == 10:
-            assert not image_volumes.holds_files(top)
+            assert not places.holds_files(top)
         (above := tmp_path / "above").mkdir()
         top.rename(above / ("x" * 200))
         above.rename(top)
-    assert image_volumes.holds_files(top)
+    assert places.holds_files(top)
 
 
 def test_only_a_volumes_files_would_hide_others_and_its_mount_points_do_not(paths, tmp_path):
     code, volume = paths.rootfs / "db/code", tmp_path / "volume"
     (volume / "uploads").mkdir(parents=True)
     (volume / "mounted.conf").touch()
-    assert not image_volumes.would_hide(code, volume)
+    assert not implicit_volumes.would_hide(code, volume)
     (volume / "uploads/picture").write_text("1")
-    assert image_volumes.would_hide(code, volume)
+    assert implicit_volumes.would_hide(code, volume)

@@ -16,35 +16,36 @@ from flota.base.files.complete_io import raise_if_disk_error
 from flota.base.files.path_checks import is_dir, is_file
 from flota.specs.volumes.image_volumes import is_shipped, nearest_mount, target_of
 from flota.v1.types_pb2 import Mount
+from flota.worker.kept_files.listing import Kind, read_listing
 from flota.worker.runtime.container import Container
 from flota.worker.runtime.filesystem import mounts, rootfs_paths
 from flota.worker.runtime.filesystem.rootfs import ContainerPaths
 from flota.worker.runtime.security.users import Account
-from flota.worker.volumes.refresh import SHIPPED_FILE, SHIPPED_FOLDER, read_listing
 
 _RECORD = "seed.json"
 
 
 class Seed(NamedTuple):
-    """A directory with shipped files. `version` takes the place of an image's id in the volume's list."""
+    """A directory with shipped files. `digest` takes the place of an image's id in the volume's list."""
 
     content: str
-    version: str
+    kind: Kind
+    digest: str
     uid: int
     gid: int
 
 
 def seed_of(place: Path, whole: Path, mount: Mount, layers: Sequence[str], uid: int, gid: int) -> Seed:
     """Mount the files of `mount` in a directory below `place`. `whole` has their image."""
-    content, kind = place / "folder", SHIPPED_FOLDER
+    content, kind = place / "folder", Kind.SHIPPED_FOLDER
     mounts.bind_inside(whole, mount.image_subpath or ".", content)
     if not is_dir(content):
-        file, content, kind = content, place / "file", SHIPPED_FILE
+        file, content, kind = content, place / "file", Kind.SHIPPED_FILE
         mounts.bind_inside(place, file.name, content / file_name(mount))
         content.chmod(0o755)
         os.chown(content, (status := file.stat()).st_uid, status.st_gid)
     digest = hashlib.sha256(json.dumps([mount.image_subpath, *layers]).encode()).hexdigest()[:32]
-    return Seed(str(content), kind + digest, uid, gid)
+    return Seed(str(content), kind, digest, uid, gid)
 
 
 def seed_beneath(container: Container, paths: ContainerPaths, path: str, data: Path, account: Account) -> Seed | None:
@@ -52,7 +53,7 @@ def seed_beneath(container: Container, paths: ContainerPaths, path: str, data: P
 
     They are in an image mount above the path, or else in the image. A folder of the image needs no seed.
     """
-    given, has_file = list(container.task.spec.container.mounts), read_listing(data).image_id.startswith(SHIPPED_FILE)
+    given, has_file = list(container.task.spec.container.mounts), is_single_file(data)
     if (above := nearest_mount(path, given)) is None and has_file:
         whole, inside, layers = paths.rootfs, PurePosixPath(path).relative_to("/"), [container.image_id]
     elif above is not None and above.type == Mount.TYPE_IMAGE:
@@ -77,19 +78,26 @@ def file_name(mount: Mount) -> str:
 
 
 def write_seed(place: Path, seed: Seed) -> None:
-    (place / _RECORD).write_text(json.dumps(seed))
+    (place / _RECORD).write_text(json.dumps([seed.content, f"{seed.kind} {seed.digest}", seed.uid, seed.gid]))
 
 
 def read_seed(place: Path) -> Seed | None:
     with suppress(FileNotFoundError):
-        return Seed(*json.loads((place / _RECORD).read_text()))
+        content, words, uid, gid = json.loads((place / _RECORD).read_text())
+        kind, _, digest = words.rpartition(" ")
+        return Seed(content, Kind(kind), digest, uid, gid)
     return None
+
+
+def is_single_file(data: Path) -> bool:
+    """Whether the volume keeps one shipped file."""
+    return read_listing(data).version.kind is Kind.SHIPPED_FILE
 
 
 def single_file(data: Path, mount: Mount) -> str:
     """Return the name of the file that the volume keeps for the mount's target; empty if it keeps a folder."""
     name = file_name(mount)
-    return name if is_file(data / name) and read_listing(data).image_id.startswith(SHIPPED_FILE) else ""
+    return name if is_file(data / name) and is_single_file(data) else ""
 
 
 def give_volume(data: Path, uid: int, gid: int) -> None:

@@ -1,29 +1,33 @@
-"""Moves the directory of an ended task into a named volume. See docs/reference/storage.md."""
+"""Names and makes the volumes of saved and replaced files."""
 
 import asyncio
 import errno
 import hashlib
 import os
 import re
+import secrets
+import stat
 import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path, PurePosixPath
 
-from flota.base.background import in_thread
+from flota.base.background import in_thread, to_the_end
 from flota.base.files.durable_files import sync_directory
+from flota.base.files.path_checks import exists
 from flota.rpc.errors import FlotaError
 from flota.specs.access.ownership import STACK
-from flota.specs.volumes.volume_labels import SAVED_PATH, SAVED_RUN_TIME
+from flota.specs.volumes.volume_labels import SAVED_PATH, SAVED_RUN_TIME, SINGLE_FILES
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver
+from flota.worker.kept_files.refresh import ASIDE
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.filling import copy_up
-from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.store import Volume, Volumes
 from flota.worker.volumes.transfer.system import sync_file_system
 
 
@@ -91,3 +95,26 @@ async def _move_or_copy(data: Path, target: Path) -> None:
             await asyncio.to_thread(sync_file_system, descriptor)
         finally:
             await in_thread(os.close, descriptor)
+
+
+async def keep_replaced_files(volumes: Volumes, name: str) -> str:
+    """Make a volume of the files that a refresh has set aside, and return its name; empty if there are none.
+
+    They stay where they are until then. Raises OSError.
+    """
+
+    def move() -> str:
+        aside = volumes.mountpoint(name) / ASIDE
+        if not exists(aside) or not stat.S_ISDIR(aside.lstat().st_mode) or (volume := volumes.get(name)) is None:
+            return ""
+        now = datetime.now(UTC)
+        kept = f"{name}.replaced-{now:%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+        labels = {key: value for key, value in volume.labels.items() if key == STACK} | {SINGLE_FILES: ""}
+        volumes.create_files(Volume(kept, now.isoformat(), labels, {}))
+        sync_directory(volumes.directory)
+        aside.rename(volumes.mountpoint(kept))
+        sync_directory(volumes.directory / kept)
+        volumes.changed()
+        return kept
+
+    return await to_the_end(asyncio.to_thread(move))

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from flota.base.files.descriptors import Closing
 from flota.worker.images.layers.attributes import copy_attributes
+from flota.worker.kept_files.listing import NEW
 from flota.worker.volumes.copy_up import copy_file
-from flota.worker.volumes.refresh import NEW
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 # Leaves room for a suffix within the 255 bytes of a name.

@@ -5,8 +5,9 @@ from types import SimpleNamespace
 
 from flota.specs.volumes.volume_labels import SUBFOLDERS
 from flota.v1.types_pb2 import Mount
+from flota.worker.kept_files.own_copies import has_writes
+from flota.worker.runtime.filesystem.project_mounts import prepare_data_folder
 from flota.worker.runtime.filesystem.rootfs import container_paths
-from flota.worker.runtime.storage.project_mounts import has_writes, prepare_data_folder
 
 
 def test_a_writer_gets_the_subfolders_that_no_file_has_replaced(tmp_path):

@@ -1,6 +1,5 @@
 """Which files count as left in place of a volume."""
 
-import asyncio
 import json
 import os
 import shutil
@@ -11,9 +10,9 @@ import pytest
 
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskStatus
-from flota.worker.runtime.storage import left_files
-from flota.worker.runtime.storage.kept_files import KeptFiles
-from flota.worker.tasks.written_files import save_left_files
+from flota.worker.kept_files import left_files
+from flota.worker.kept_files.saving import Saving
+from flota.worker.kept_files.task_copies import save_left_files
 from flota.worker.volumes.store import Volumes
 
 CHANGES = {
@@ -66,7 +65,7 @@ async def test_the_files_of_all_commands_in_a_volume_of_the_image_are_merged(
 
     monkeypatch.setattr(left_files.Record, "written_at", lambda bundle: 0)
     volumes, named = Volumes(tmp_path / "volumes"), []
-    files = KeptFiles(SimpleNamespace(states=tmp_path, paths=paths_of), volumes, asyncio.to_thread)
+    files = Saving(SimpleNamespace(states=tmp_path, paths=paths_of), volumes)
     for name in ("t1", "t2"):
         paths, data = paths_of(name), tmp_path / name / "volumes/0/_data"
         (content := paths.rootfs / path[1:]).mkdir(parents=True)

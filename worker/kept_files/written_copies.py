@@ -10,12 +10,12 @@ from flota.base.background import in_thread
 from flota.base.files.descriptors import Closing
 from flota.base.files.path_checks import exists, is_dir, matching
 from flota.v1.types_pb2 import Driver, Mount
+from flota.worker.kept_files.merging import Conflict, merge
+from flota.worker.kept_files.seeds import is_single_file
 from flota.worker.runtime.execution.monitor import Record
 from flota.worker.runtime.filesystem import mounts
 from flota.worker.runtime.filesystem.directories import UNSAVED
 from flota.worker.runtime.filesystem.rootfs import ContainerPaths
-from flota.worker.volumes.merging import Conflict, merge
-from flota.worker.volumes.refresh import SHIPPED_FILE, read_listing
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer.system import sync_file_system
 
@@ -57,8 +57,7 @@ async def merge_into(
 def _conflict(volumes: Volumes, name: str, *, replaces: bool) -> Conflict:
     if not replaces:
         return Conflict.RENAME_ARRIVING if volumes.users(name) else Conflict.RENAME_PRESENT
-    is_single_file = read_listing(volumes.mountpoint(name)).image_id.startswith(SHIPPED_FILE)
-    return Conflict.OVERWRITE if is_single_file else Conflict.REPLACE
+    return Conflict.OVERWRITE if is_single_file(volumes.mountpoint(name)) else Conflict.REPLACE
 
 
 def _set_apart(mount: Mount, number: int, paths: ContainerPaths) -> None:

@@ -1,17 +1,16 @@
 """Brings the image's files in an implicit volume up to date. It is a separate program that chroots into the volume.
 
-    python -m flota.worker.volumes.refresh MODE CONTENT IMAGE-ID SETTINGS MOUNT-POINTS CREATED VOLUME [USER-NAMESPACE]
+    python -m flota.worker.kept_files.refresh MODE CONTENT VERSION CREATED VOLUME [USER-NAMESPACE]
 
 As with `git pull`, the files that a task has added stay. So do its changes to a file that is the same in the new image,
-unless SETTINGS has changed: an entrypoint may have filled in a variable or a secret. Before a changed file is replaced,
-it is moved into the directory ASIDE. Only files whose content came from an image are ever deleted. A new mode or owner
-in the image reaches the volume's file or directory, and leaves its content alone.
+unless the settings have changed: an entrypoint may have filled in a variable or a secret. Before a changed file is
+replaced, it is moved into the directory ASIDE. Only files whose content came from an image are ever deleted. A new mode
+or owner in the image reaches the volume's file or directory, and leaves its content alone.
 
 The volume has the list of the image's files, so that it moves with them. While files are replaced, the list has the
 digests of both versions. An interrupted run is therefore completed by the next one, with any image.
 """
 
-import hashlib
 import json
 import os
 import shutil
@@ -19,22 +18,19 @@ import stat
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from enum import StrEnum
 from pathlib import PurePosixPath
-from typing import NamedTuple
 
 from flota.base.files.complete_io import raise_if_disk_error
 from flota.base.files.descriptors import Closing
 from flota.worker.files.chroot import enter
 from flota.worker.images.layers.attributes import chown, copy_attributes
+from flota.worker.kept_files.listing import NEW, Entry, Kind, Listing, Version, digest_of, read_listing, write_listing
 from flota.worker.volumes.copy_up import LIST_FOLDER, copy_file
 from flota.worker.volumes.transfer.system import sync_file_system
 
-LIST, ASIDE, NEW = f"{LIST_FOLDER}/list", ".flota-fill-aside", ".flota-fill-new"
-# How IMAGE-ID begins for shipped files. A single file is changed in place, because the new container has mounted it.
-SHIPPED_FILE, SHIPPED_FOLDER = "shipped file ", "shipped folder "
-_MAX_LIST_SIZE = 64 << 20
-_FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+ASIDE = ".flota-fill-aside"
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 # Among an entry's digests while its file is being replaced, and in place of attributes while those are.
 _UNSETTLED = "?"
@@ -50,87 +46,10 @@ class Mode(StrEnum):
     REPLACE = "replace"
 
 
-class Entry(NamedTuple):
-    """A file of the image. Its size and time tell a running task's change without reading the file."""
-
-    digests: list[str]
-    size: int
-    mtime_ns: int
-    # A task wrote the same content before an image had it, so the file is still the task's.
-    is_own: bool = False
-
-    @property
-    def replaceable(self) -> list[str]:
-        """The digests of the contents that may be deleted."""
-        return [] if self.is_own else self.digests
-
-
-class Listing(NamedTuple):
-    """The image's files in a volume, by their paths from its root.
-
-    `image_id` may have further words after the id. It is empty during a change.
-    """
-
-    image_id: str
-    settings: str
-    files: dict[str, Entry]
-    # The mode and owner that the image gives each file and directory.
-    attributes: dict[str, str]
-
-
-def has_listing(top: str | os.PathLike[str]) -> bool:
-    """Whether the volume has a list. Raises OSError."""
-    # A network share may keep root out of the directory.
-    with suppress(FileNotFoundError, PermissionError):
-        if stat.S_ISDIR(os.lstat(os.path.join(top, LIST_FOLDER)).st_mode):
-            return stat.S_ISREG(os.lstat(os.path.join(top, LIST)).st_mode)
-    return False
-
-
-def read_listing(top: str | os.PathLike[str]) -> Listing:
-    """Return the volume's list. It is empty if a task has deleted or damaged it. Raises OSError."""
-    with suppress(FileNotFoundError, ValueError, TypeError, AttributeError, RecursionError):
-        if has_listing(top):
-            with (
-                Closing(os.open(os.path.join(top, LIST_FOLDER), _DIRECTORY)) as folder,
-                open(os.open(os.path.basename(LIST), _FILE, dir_fd=folder), "rb") as file,
-            ):
-                image_id, settings, files, attributes = json.loads(file.read(_MAX_LIST_SIZE))
-            entries = {
-                name: Entry(list(digests), int(size), int(time), bool(is_own))
-                for name, (digests, size, time, is_own) in files.items()
-            }
-            return Listing(image_id, settings, entries, dict(attributes))
-    return Listing("", "", {}, {})
-
-
-def _write_listing(listing: Listing) -> None:
-    with open(os.open(_new_file(), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(json.dumps(listing).encode())
-        file.flush()
-        os.fsync(file.fileno())
-    with suppress(FileNotFoundError, IsADirectoryError):
-        os.unlink(LIST_FOLDER)
-    os.makedirs(LIST_FOLDER, 0o755, exist_ok=True)
-    os.rename(NEW, LIST)
-    for path in (LIST_FOLDER, "."):
-        with Closing(os.open(path, _DIRECTORY)) as folder:
-            os.fsync(folder)
-
-
 def _new_file() -> str:
     with suppress(FileNotFoundError):
         os.unlink(NEW)
     return NEW
-
-
-def _digest(path: str, status: os.stat_result, here: int | None = None) -> str:
-    if stat.S_ISLNK(status.st_mode):
-        return "link " + os.readlink(path, dir_fd=here)
-    if not stat.S_ISREG(status.st_mode):
-        return f"type {stat.S_IFMT(status.st_mode)}"
-    with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=here), "rb") as file:
-        return hashlib.file_digest(file, hashlib.sha256).hexdigest()[:32]
 
 
 def _from_top(path: str) -> list[str]:
@@ -146,7 +65,7 @@ def _status(path: str) -> os.stat_result | None:
 
 
 def _present(path: str) -> str:
-    return _digest(path, status) if (status := _status(path)) is not None else ""
+    return digest_of(path, status) if (status := _status(path)) is not None else ""
 
 
 def _walk(content: int) -> Iterator[tuple[str, os.stat_result]]:
@@ -247,23 +166,22 @@ def _put(path: str, content: int, known: Sequence[str], wanted: str) -> None:
     os.rename(NEW, path)
 
 
-def refresh(
-    mode: Mode, content: int, image_id: str, settings: str, mount_points: Sequence[str], created: int = 0
-) -> None:
+def refresh(mode: Mode, content: int, version: Version, created: int = 0) -> None:
     """Update the working directory from the directory with the descriptor `content`. Raises OSError.
 
     A mount point is left alone, because replacing it would detach the new container's mount. The image's files that
     it hides stay in the list, or they would count as written. `created` is when the runtime began to create that
     container, in nanoseconds.
     """
+    mount_points, is_single_file = version.mount_points, version.kind is Kind.SHIPPED_FILE
 
     def is_free(path: str) -> bool:
         return not any(f"{path}/".startswith(f"{one}/") or one.startswith(f"{path}/") for one in mount_points)
 
     old = read_listing(".")
     if mode is Mode.REPLACE:
-        old = old._replace(files=_empty_files(mount_points, created) | old.files)
-        if image_id.startswith(SHIPPED_FOLDER):
+        old = replace(old, files=_empty_files(mount_points, created) | old.files)
+        if version.kind is Kind.SHIPPED_FOLDER:
             _give_made_directories(content, old, mount_points)
     found = {path: status for path, status in _walk(content) if mode is Mode.NOTE or is_free(path)}
     if found:
@@ -274,23 +192,23 @@ def refresh(
         found = {
             path: status
             for path, status in found.items()
-            if _is_new_program(path, status, old) or (image_id.startswith(SHIPPED_FILE) and _status(path) is None)
+            if _is_new_program(path, status, old) or (is_single_file and _status(path) is None)
         }
     new = {
-        path: Entry([_digest(path, status, content)], status.st_size, status.st_mtime_ns)
+        path: Entry([digest_of(path, status, content)], status.st_size, status.st_mtime_ns)
         for path, status in found.items()
         if not stat.S_ISDIR(status.st_mode)
     }
     attributes = {path: _attributes(status) for path, status in found.items()}
     if mode is Mode.NOTE:
-        _write_listing(Listing(image_id, settings, new, attributes))
+        write_listing(Listing(version, new, attributes))
         return
     stale = [
         path
         for path, entry in new.items()
         if path not in old.files
         or old.files[path].digests != entry.digests
-        or (settings != old.settings and _present(path) != entry.digests[0])
+        or (version.settings != old.version.settings and _present(path) != entry.digests[0])
     ]
     known = {path: old.files[path].replaceable if path in old.files else [] for path in stale}
     for path in stale:
@@ -303,13 +221,12 @@ def refresh(
     unsettled = {path: new[path]._replace(digests=[*{*known[path], *new[path].digests, _UNSETTLED}]) for path in stale}
     unsettled |= {path: old.files[path]._replace(digests=[*{*old.files[path].digests, _UNSETTLED}]) for path in gone}
     if unsettled or altered:
-        _write_listing(
-            Listing("", old.settings, old.files | unsettled, old.attributes | dict.fromkeys(altered, _UNSETTLED))
-        )
+        between = old.version._replace(kind=version.kind, id="")
+        write_listing(Listing(between, old.files | unsettled, old.attributes | dict.fromkeys(altered, _UNSETTLED)))
     for path in gone:
         if _present(path) in old.files[path].replaceable:
             _remove(path, lambda folder: folder in found or folder not in old.attributes or not is_free(folder))
-    put = _overwrite if image_id.startswith(SHIPPED_FILE) else _put
+    put = _overwrite if is_single_file else _put
     for path in stale:
         put(path, content, known[path], new[path].digests[0])
     if mode is Mode.REPLACE:
@@ -317,13 +234,13 @@ def refresh(
             _give_attributes(path, content, found[path])
         new |= {path: entry for path, entry in old.files.items() if not is_free(path)}
         attributes |= {path: one for path, one in old.attributes.items() if not is_free(path)}
-        _finish(content, found, Listing(image_id, settings, new, attributes), old, stale)
+        _finish(content, found, Listing(version, new, attributes), old, stale)
 
 
 def _empty_files(mount_points: Sequence[str], created: int) -> dict[str, Entry]:
     """Return the files that the runtime has made as mount points. Like an image's, they go when their mount goes."""
     return {
-        path: Entry([_digest(path, status)], 0, status.st_mtime_ns)
+        path: Entry([digest_of(path, status)], 0, status.st_mtime_ns)
         for path in mount_points
         if (status := _status(path)) is not None and stat.S_ISREG(status.st_mode) and not status.st_size
         if status.st_mtime_ns >= created
@@ -369,16 +286,16 @@ def _finish(content: int, found: dict[str, os.stat_result], new: Listing, old: L
     if stale or new.attributes != old.attributes:
         with Closing(os.open(".", _DIRECTORY)) as top:
             sync_file_system(top)
-    _write_listing(new._replace(files=files))
+    write_listing(replace(new, files=files))
 
 
 if __name__ == "__main__":
     try:
         opened = os.open(sys.argv[2], _DIRECTORY)
         os.umask(0)
-        enter(*sys.argv[7:])
+        enter(*sys.argv[5:])
         os.chdir("/")
-        refresh(Mode(sys.argv[1]), opened, sys.argv[3], sys.argv[4], json.loads(sys.argv[5]), int(sys.argv[6]))
+        refresh(Mode(sys.argv[1]), opened, Version.parse(json.loads(sys.argv[3])), int(sys.argv[4]))
     except OSError as failure:
         print(failure, file=sys.stderr)
         sys.exit(1)

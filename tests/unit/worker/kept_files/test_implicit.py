@@ -6,6 +6,7 @@ import os
 import shutil
 from contextlib import chdir, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -15,9 +16,11 @@ from flota.specs.volumes.implicit import IMPLICIT
 from flota.specs.volumes.kept_names import original_of
 from flota.specs.volumes.volume_labels import SINGLE_FILES
 from flota.v1.types_pb2 import Driver
-from flota.worker.volumes import implicit, refresh
+from flota.worker.kept_files import carry_over, refresh, saved, writes
+from flota.worker.kept_files.implicit_volumes import ImplicitVolumes
+from flota.worker.kept_files.listing import LIST, NEW, Kind, Version, has_listing, read_listing
+from flota.worker.kept_files.refresh import ASIDE, Mode
 from flota.worker.volumes.copy_up import LIST_FOLDER, has_data
-from flota.worker.volumes.refresh import ASIDE, LIST, NEW, Mode
 from flota.worker.volumes.store import VolumeInUse, Volumes
 
 ONE = {"same": "1", "code/app": "1", "conf": "1", "both": "1", "old": "1", "edited": "1", "shape": "1"}
@@ -50,13 +53,13 @@ def update(data, files, settings="", mode=Mode.REPLACE, mount_points=(), created
     if not content.exists():
         write(content, files)
     with Closing(os.open(content, os.O_RDONLY)) as opened, chdir(data):
-        refresh.refresh(mode, opened, content.name, settings, mount_points, created)
+        refresh.refresh(mode, opened, Version(Kind.IMAGE_FILES, content.name, tuple(mount_points), settings), created)
 
 
 def used(top):
     update(data := write(top / "data", {}), ONE)
-    assert not implicit.has_writes(data)
-    assert implicit.has_writes(write(data, WRITES))
+    assert not writes.has_writes(data)
+    assert writes.has_writes(write(data, WRITES))
     return data
 
 
@@ -76,7 +79,7 @@ def test_changed_settings_restore_the_files_of_the_image(tmp_path):
 def test_a_new_image_is_no_write(tmp_path):
     update(data := write(tmp_path / "data", {}), ONE)
     update(data, TWO)
-    assert (read(data), implicit.has_writes(data)) == (TWO, False)
+    assert (read(data), writes.has_writes(data)) == (TWO, False)
 
 
 @pytest.mark.parametrize("next_image", [ONE, TWO])
@@ -127,11 +130,11 @@ def test_the_files_of_the_image_that_a_mount_hides_are_no_writes(tmp_path, noted
     update(data := shutil.copytree(content, tmp_path / "data"), ONE, mode=Mode.NOTE, mount_points=noted_with)
     for image in (ONE, TWO):
         update(data, image, "settings", mount_points=["conf", "code"])
-        assert not implicit.has_writes(data)
+        assert not writes.has_writes(data)
     update(data, TWO)
-    assert (read(data), read(data / ASIDE), implicit.has_writes(data)) == (TWO, {}, False)
+    assert (read(data), read(data / ASIDE), writes.has_writes(data)) == (TWO, {}, False)
     update(write(data, {"conf": "mine"}), TWO, mount_points=["conf"])
-    assert implicit.has_writes(data)
+    assert writes.has_writes(data)
 
 
 def test_a_copy_that_fills_the_disk_is_deleted(tmp_path):
@@ -185,7 +188,7 @@ def test_a_directory_of_the_task_outlasts_a_mount_in_it(tmp_path):
 
 
 @pytest.mark.needs("root")
-@pytest.mark.parametrize(("kind", "owner"), [(refresh.SHIPPED_FOLDER, 7), ("image ", 0)])
+@pytest.mark.parametrize(("kind", "owner"), [(Kind.SHIPPED_FOLDER, 7), (Kind.IMAGE_FILES, 0)])
 def test_the_directories_that_the_runtime_makes_in_shipped_files_are_the_users(tmp_path, kind, owner):
     content = write(tmp_path / "shipped", {"work/main": "1"})
     for path in (content, content / "work"):
@@ -194,7 +197,7 @@ def test_the_directories_that_the_runtime_makes_in_shipped_files_are_the_users(t
     for name in (*made, "other"):
         (data / name).mkdir()
     with Closing(os.open(content, os.O_RDONLY)) as opened, chdir(data):
-        refresh.refresh(Mode.REPLACE, opened, kind + "2", "", ["above/mounted"])
+        refresh.refresh(Mode.REPLACE, opened, Version(kind, "2", ("above/mounted",)))
     assert [(data / name).stat().st_uid for name in (*made, "other")] == [owner, owner, owner, 0]
 
 
@@ -218,25 +221,25 @@ def test_only_a_replaced_file_gets_the_present_time(tmp_path):
 
 def test_only_a_list_makes_its_folder_count(tmp_path):
     ((data := tmp_path / "data") / LIST_FOLDER).mkdir(parents=True)
-    assert (has_data(data), implicit.has_image_files(data)) == (False, False)
+    assert (has_data(data), has_listing(data)) == (False, False)
     update(data, {})
-    assert (has_data(data), implicit.has_image_files(data)) == (True, True)
+    assert (has_data(data), has_listing(data)) == (True, True)
 
 
 def test_no_link_leads_to_the_list_of_another_volume(tmp_path):
     other, data = used(tmp_path / "other"), write(tmp_path / "data", ONE)
     (data / LIST_FOLDER).symlink_to(other / LIST_FOLDER)
-    before = refresh.read_listing(other)
-    assert not implicit.has_image_files(data)
+    before = read_listing(other)
+    assert not has_listing(data)
     update(data, {"own": "1"})
-    assert (read(data), refresh.read_listing(other)) == (ONE | {"own": "1"}, before)
+    assert (read(data), read_listing(other)) == (ONE | {"own": "1"}, before)
 
 
 async def test_replaced_files_become_a_volume(tmp_path):
     volumes = Volumes(tmp_path / "volumes")
     await volumes.create("db.data", Driver(), {})
     write(volumes.mountpoint("db.data") / ASIDE, {"conf": "mine"})
-    names = [await implicit.keep_replaced_files(volumes, "db.data") for _ in range(2)]
+    names = [await saved.keep_replaced_files(volumes, "db.data") for _ in range(2)]
     _, kept = volumes.all()
     assert names == [kept.name, ""]
     assert (original_of(kept.name), read(volumes.mountpoint(kept.name))) == ("db.data", {"conf": "mine"})
@@ -310,15 +313,15 @@ def test_files_that_have_filled_an_empty_volume_are_the_images(tmp_path):
 def test_only_a_write_to_a_file_of_the_image_is_an_edit(tmp_path):
     files = {"a/b/c": "1", "main": "1"}
     update(data := write(tmp_path / "data", {}), files)
-    assert not implicit.has_edits(write(data, {"upload": "photo", "a/b/upload": "photo"}))
-    assert implicit.has_edits(write(data, {"a/b/c": "mine"}))
+    assert not writes.has_edits(write(data, {"upload": "photo", "a/b/upload": "photo"}))
+    assert writes.has_edits(write(data, {"a/b/c": "mine"}))
     update(data, files, "other")
-    assert not implicit.has_edits(data)
+    assert not writes.has_edits(data)
 
 
 def test_pythons_cache_of_shipped_code_is_no_write(tmp_path):
     update(data := write(tmp_path / "data", {}), ONE)
-    assert not implicit.has_writes(write(data, {"code/__pycache__/app.pyc": "1"}))
+    assert not writes.has_writes(write(data, {"code/__pycache__/app.pyc": "1"}))
 
 
 @pytest.mark.parametrize(("written", "aside"), [({}, {}), ({"db": "rows"}, {"db": "rows"})])
@@ -326,7 +329,7 @@ def test_a_single_shipped_file_is_replaced_in_its_inode(tmp_path, written, aside
     def ship(version):
         content = write(tmp_path / version, {"db": version})
         with Closing(os.open(content, os.O_RDONLY)) as opened, chdir(data):
-            refresh.refresh(Mode.REPLACE, opened, refresh.SHIPPED_FILE + version, "", ())
+            refresh.refresh(Mode.REPLACE, opened, Version(Kind.SHIPPED_FILE, version))
 
     data = write(tmp_path / "data", {})
     ship("1")
@@ -345,18 +348,18 @@ async def test_an_interrupted_carry_over_is_completed(tmp_path):
         return rename(source, target)
 
     with patch.object(Path, "rename", fail), pytest.raises(OSError, match="full"):
-        await implicit.carry_over(volumes, data, "db.data", {}, "t1")
+        await carry_over.rename(volumes, data, "db.data", {}, "t1")
     assert read(data) == {"rows": "1"}
     for user in ("t1", "t2"):
-        assert await implicit.carry_over(volumes, data, "db.data", {}, user)
+        assert await carry_over.rename(volumes, data, "db.data", {}, user)
     assert (volumes.mountpoint("db.data").stat().st_ino, volumes.users("db.data")) == (inode, {"t1", "t2"})
-    assert not await implicit.carry_over(volumes, data, "db.other", {}, "t3")
+    assert not await carry_over.rename(volumes, data, "db.other", {}, "t3")
 
 
 async def test_a_directory_on_another_disk_stays(tmp_path):
     volumes, data = Volumes(tmp_path / "volumes"), write(tmp_path / "tasks/t1/_data", {"rows": "1"})
     with patch.object(Path, "rename", side_effect=OSError(errno.EXDEV, "other disk")):
-        assert not await implicit.carry_over(volumes, data, "db.data", {}, "t1")
+        assert not await carry_over.rename(volumes, data, "db.data", {}, "t1")
     assert (read(data), volumes.all()) == ({"rows": "1"}, [])
 
 
@@ -367,5 +370,5 @@ async def test_only_an_unused_implicit_volume_without_writes_is_removed(tmp_path
     write(volumes.mountpoint("written"), {"rows": "1"})
     for volume in volumes.all():
         with suppress(VolumeInUse):
-            await implicit.remove_if_unwritten(volumes, volume.name)
+            await ImplicitVolumes(SimpleNamespace(), volumes).remove_if_unwritten(volume.name)
     assert [volume.name for volume in volumes.all()] == ["named", "used", "written"]

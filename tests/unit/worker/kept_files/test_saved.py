@@ -9,8 +9,8 @@ import pytest
 
 from flota.rpc.errors import Unavailable
 from flota.specs.volumes.volume_labels import SAVED_PATH, SAVED_RUN_TIME
-from flota.worker.runtime.storage.image_volumes import has_writes
-from flota.worker.volumes import saved
+from flota.worker.kept_files import saved
+from flota.worker.kept_files.saving import has_changed
 from flota.worker.volumes.store import Volumes
 
 
@@ -93,4 +93,4 @@ def test_the_files_of_the_image_are_no_writes(tmp_path, copy_ended_after, expect
     (data := tmp_path / "_data").mkdir()
     (data / "file").write_text("1")
     os.utime(tmp_path, ns=(0, (data / "file").stat().st_ctime_ns + copy_ended_after))
-    assert has_writes(data) == expected
+    assert has_changed(data) == expected

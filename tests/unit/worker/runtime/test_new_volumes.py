@@ -9,8 +9,8 @@ from flota.specs.containers.container_settings import volume_paths
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver, Mount
 from flota.worker.images.config import ImageConfig
+from flota.worker.runtime import new_volumes
 from flota.worker.runtime.container import Container
-from flota.worker.runtime.storage import new_volumes
 from flota.worker.volumes.store import Volumes
 
 VOLUME, BIND, TMPFS = Mount.TYPE_VOLUME, Mount.TYPE_BIND, Mount.TYPE_TMPFS

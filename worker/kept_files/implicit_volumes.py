@@ -1,0 +1,148 @@
+"""Fills, updates, inspects and removes the implicit volumes of this node's tasks."""
+
+import copy
+import json
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from flota.base.background import in_thread
+from flota.base.files.path_checks import is_dir, lexists
+from flota.rpc.errors import FlotaError
+from flota.specs.volumes import kept_paths
+from flota.specs.volumes.image_volumes import is_shipped, mount_at, target_of
+from flota.specs.volumes.implicit import IMPLICIT
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import KeptPath
+from flota.worker.kept_files import refreshing, saved, seeds, writes
+from flota.worker.kept_files.listing import Kind, Version, read_listing
+from flota.worker.kept_files.places import Places, holds_files
+from flota.worker.kept_files.refresh import Mode
+from flota.worker.runtime.container import BadContainer, ContainerError
+from flota.worker.runtime.execution.monitor import Record
+from flota.worker.runtime.filesystem import rootfs_paths
+from flota.worker.runtime.filesystem.directories import Directories
+from flota.worker.runtime.filesystem.rootfs import ContainerPaths
+from flota.worker.runtime.security.user_namespace import UserNamespace
+from flota.worker.volumes.copy_up import LIST_FOLDER
+from flota.worker.volumes.filling import copy_up, is_being_filled
+from flota.worker.volumes.store import Volume, Volumes
+
+
+@dataclass(frozen=True)
+class ImplicitVolumes:
+    """`users` returns the containers' user namespace, if the node has one."""
+
+    _directories: Directories
+    _volumes: Volumes
+    _users: Callable[[], UserNamespace | None] = lambda: None
+
+    def inspect(self, kept: KeptPath) -> KeptPath:
+        """Return the record with the present kind and state. Blocks. Raises OSError, BadContainer."""
+        data, found = self._data(kept), copy.deepcopy(kept)
+        found.kind = KeptPath.Kind.Value(f"KIND_{read_listing(data).version.kind.name}")
+        if not kept_paths.is_held(kept) and writes.has_writes(data):
+            found.state = KeptPath.STATE_WRITTEN
+        if found.kind and kept_paths.is_held(found) and not kept.edited_files and writes.has_edits(data):
+            found.edited_files.append(kept.path)
+        return found
+
+    async def fill_volume(self, kept: KeptPath, former: KeptPath) -> None:
+        """Copy the files of the former place into a named volume. Raises ContainerError."""
+        source, target = self._data(former), self._data(kept)
+        try:
+            async with self._volumes.lock(kept.volume):
+                if await in_thread(would_hide, source, target):
+                    raise BadContainer(f"volume {kept.volume} has files, which would hide those of the image's VOLUME")
+                # The container has made the mount points of its other mounts in the volume.
+                await copy_up(source, target, merges=True)
+        except OSError as error:
+            raise ContainerError(f"volume {kept.volume} could not be filled: {error}") from None
+
+    async def update_image_files(self, task: Task, image_id: str, kept: KeptPath) -> str:
+        """Bring the image's files in a volume up to date. No program may use it. Raises ContainerError.
+
+        Returns the name of the volume that has the task's versions of replaced files; empty if there are none.
+        """
+        try:
+            async with self._volumes.lock(kept.volume):
+                await self.refresh(Mode.REPLACE, task, image_id, kept)
+                return await saved.keep_replaced_files(self._volumes, kept.volume)
+        except OSError as error:
+            raise ContainerError(f"the image's files in volume {kept.volume} could not be updated: {error}") from None
+
+    async def refresh(self, mode: Mode, task: Task, image_id: str, kept: KeptPath) -> None:
+        """Run refresh.py with the files of the task's container, if it is due. Raises ContainerError, OSError."""
+        paths, given = self._directories.paths(task.id), task.spec.container.mounts
+        path, data = kept.path, self._data(kept)
+        listing, users = await in_thread(read_listing, data), None if task.spec.container.userns else self._users()
+        below = await in_thread(_mount_points_below, path, paths)
+        version = Version(Kind.IMAGE_FILES, image_id, below, refreshing.settings_of(task))
+        number = next((number for number, one in enumerate(given) if is_shipped(one) and target_of(one) == path), None)
+        place = seeds.place_beneath(paths, path) if number is None else paths.bundle / f"images/{number}"
+        if seed := await in_thread(seeds.read_seed, place):
+            content, version = Path(seed.content), version._replace(kind=seed.kind, id=seed.digest)
+            await in_thread(_give, data, seed, users)
+        else:
+            # A written file that the new version lacks stays as it is. So do those that a named volume has received.
+            is_received = listing.version.kind is Kind.SHIPPED_FOLDER and mount_at(path, given) is not None
+            if listing.version.kind is Kind.SHIPPED_FILE or (is_received and await in_thread(writes.has_writes, data)):
+                return
+            content = await in_thread(rootfs_paths.resolve, paths.rootfs, path)
+            if not listing.files and not await in_thread(holds_files, content):
+                is_new_image = mode is Mode.REPLACE and task.inherited_volumes.image_id not in ("", image_id)
+                if is_new_image and not await in_thread(writes.has_writes, data):
+                    # An unwritten volume gets the directories and owners that a new one would have.
+                    await copy_up(content, data, users, merges=True, keeps_owners=True)
+                return
+            if not await in_thread(is_dir, content):
+                # The image lacks the path, and the container's mount point is in a mount above it.
+                await in_thread((content := place / "empty").mkdir, parents=True, exist_ok=True)
+        if listing.version != version:
+            created = (await in_thread(paths.config.stat)).st_mtime_ns
+            await refreshing.run(mode, content, data, version, users, created)
+
+    def has_stale_working_directory(self, container_id: str) -> bool:
+        """Whether a created container has entered another directory than its path now leads to. Blocks."""
+        paths = self._directories.paths(container_id)
+        with suppress(OSError):
+            if (record := Record.read(paths.bundle)) is not None:
+                process, path = Path(f"/proc/{record.pid}"), json.loads(paths.config.read_bytes())["process"]["cwd"]
+                entered, wanted = (process / "cwd").stat(), rootfs_paths.resolve(process / "root", path)
+                return not (lexists(wanted) and os.path.samestat(entered, wanted.stat()))
+        return False
+
+    async def remove_if_unwritten(self, name: str) -> None:
+        """Delete an implicit volume that no container uses, if it has only the files of an image."""
+
+        def is_unwritten(volume: Volume) -> bool:
+            return IMPLICIT in volume.labels and not writes.has_writes(self._volumes.mountpoint(name))
+
+        with suppress(OSError, FlotaError):
+            await self._volumes.remove_if(name, is_unwritten)
+
+    def _data(self, kept: KeptPath) -> Path:
+        return Places(self._directories.states, self._volumes.directory).data(kept)
+
+
+def would_hide(source: Path, volume: Path) -> bool:
+    """Whether the volume has other files than an interrupted copy of `source`, which holds some. Raises OSError."""
+    return holds_files(volume) and not is_being_filled(volume) and holds_files(source)
+
+
+def _mount_points_below(path: str, paths: ContainerPaths) -> tuple[str, ...]:
+    """Return the targets of a created container's mounts below the path, relative to it. Blocks."""
+    targets = (mount["destination"] for mount in json.loads(paths.config.read_bytes())["mounts"])
+    return tuple(
+        sorted({one.removeprefix(f"{path}/") for one in targets if one.startswith(f"{path}/")} - {LIST_FOLDER})
+    )
+
+
+def _give(data: Path, seed: seeds.Seed, users: UserNamespace | None) -> None:
+    """Give a volume to its container's user. On a disk of the volumes' own, no mount shifts the owners. Blocks."""
+    if users is None or users.inside(data) != data:
+        seeds.give_volume(data, seed.uid, seed.gid)
+    elif seed.uid or data.stat().st_uid < users.ids.first_user:
+        seeds.give_volume(data, users.ids.first_user + seed.uid, users.ids.first_group + seed.gid)
