@@ -16,6 +16,7 @@ from typing import BinaryIO, NamedTuple, Protocol
 
 from flota.base.files import path_checks
 from flota.specs.images.image_ownership import files_repository
+from flota.specs.volumes.shipped_files import is_placeholder
 
 # The size limits for a git commit's files, and for each shipped file or folder.
 MAX_BYTES, MAX_FILES = 1 << 30, 200_000
@@ -28,8 +29,6 @@ _HEADER = struct.Struct("100s48s8sc100s8s247x")
 _FIXED_SUM = sum(b" " * 8 + tarfile.GNU_MAGIC)
 # In a layer, a name with this prefix deletes a file.
 _WHITEOUT = ".wh."
-_PLACEHOLDERS = frozenset({".ds_store", ".empty", ".git-keep", ".gitignore", ".gitkeep", ".keep", ".placeholder"})
-_NOTES = frozenset({"readme", "readme.md", "readme.txt"})
 _CONFIGURATION = re.compile(
     r"(Caddy|Core)file|\.env\..*|.*\.(cfg|cnf|conf|crt|env|htpasswd|ini|key|pem|php|properties|py|sh|sql|toml|xml|ya?ml)"
 )
@@ -175,11 +174,6 @@ def _walk(top: Path, excluded: Collection[Path]) -> Iterator[_Entry]:
             left_out = {".git", *(each.name for each in excluded if each.parent == Path(path))}
             folder, above = os.path.join(path, ""), "" if name == "." else f"{name}/"
             waiting += ((folder + each, above + each) for each in sorted(os.listdir(path)) if each not in left_out)
-
-
-def is_placeholder(name: str, *, is_written: bool) -> bool:
-    """Whether a file exists only to keep its folder in git. A README counts if a service writes to the folder."""
-    return name.lower() in _PLACEHOLDERS or (is_written and name.lower() in _NOTES)
 
 
 def is_configuration(path: Path) -> bool:

@@ -75,6 +75,10 @@ FEATURES = {
     "Compose's keys": "tests/cluster/stacks/test_keys.py",
     "hooks": "tests/cluster/stacks/test_hooks.py",
     "data folders": "tests/cluster/stacks/test_project_folders.py",
+    "folders with code": (
+        "tests/cluster/stacks/test_code_folders.py::test_the_printed_mounts_keep_the_data_and_free_the_service"
+    ),
+    "the upgrade of folders with code": "tests/released/test_code_folders.py",
     "shipped files": "tests/cluster/git_sync/test_written_files.py::test_a_single_replica_keeps_its_writes",
     "the take-over": "tests/cluster/stacks/test_take_over_plan.py",
     "the hand-back": (

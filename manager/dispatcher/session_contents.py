@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from flota.manager.dispatcher.networks.local_subnets import OfferedSubnets
 from flota.manager.store import Store
+from flota.specs.features import LISTS_OUTSIDE, supports
 from flota.v1.dispatcher_pb2 import SessionMessage
 from flota.v1.objects_pb2 import Cluster, FloatingAddress, Node
 from flota.v1.specs_pb2 import ClusterSpec
@@ -18,6 +19,24 @@ class SessionContents:
         self._read_managers, self._read_root_ca = managers, root_ca
         self.managers, self._root_ca = managers(), root_ca()
         self.subnets = OfferedSubnets(store)
+        self._older_nodes: set[str] = set()
+        self.read_releases()
+
+    def read_releases(self) -> None:
+        """Find the nodes of the previous release, which need the lists of implicit volumes in their older form."""
+        self._older_nodes = {node.id for node in self._store.nodes if not supports(node, LISTS_OUTSIDE)}
+
+    def note_release(self, node: Node, *, is_removed: bool) -> bool:
+        """Take note of a changed node. Returns whether that may change all session messages."""
+        had_any = bool(self._older_nodes)
+        if is_removed or supports(node, LISTS_OUTSIDE):
+            self._older_nodes.discard(node.id)
+        else:
+            self._older_nodes.add(node.id)
+        return had_any != bool(self._older_nodes)
+
+    def _has_lists_outside(self) -> bool:
+        return supports(self._store.cluster, LISTS_OUTSIDE) and not self._older_nodes
 
     def refresh(self) -> bool:
         """Read the managers and the root certificate again. Returns whether either has changed."""
@@ -40,6 +59,7 @@ class SessionContents:
             log_retention=cluster.spec.log_retention if cluster.spec.HasField("log_retention") else None,
             log_space=cluster.spec.log_space if cluster.spec.HasField("log_space") else None,
             firewall_exemptions=cluster.firewall_exemptions,
+            has_lists_outside=self._has_lists_outside(),
         )
 
     def is_outdated(self, sent: SessionMessage, node: Node) -> bool:
@@ -58,6 +78,7 @@ class SessionContents:
             or _registries(sent) != _registries(cluster.spec)
             or _log_limits(sent) != _log_limits(cluster.spec)
             or sent.firewall_exemptions != cluster.firewall_exemptions
+            or sent.has_lists_outside != self._has_lists_outside()
             or self.subnets.current not in (None, sent.local_subnets)
         )
 
@@ -73,6 +94,7 @@ def affects_sessions(old: Cluster, new: Cluster) -> bool:
         or _registries(old.spec) != _registries(new.spec)
         or _log_limits(old.spec) != _log_limits(new.spec)
         or old.firewall_exemptions != new.firewall_exemptions
+        or old.feature_level != new.feature_level
     )
 
 

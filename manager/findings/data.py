@@ -28,9 +28,10 @@ from flota.specs.volumes.claims import Kind, claims_in, claims_of, volume_kind
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.failover import may_leave
 from flota.specs.volumes.image_volumes import is_given_up, mount_at
-from flota.specs.volumes.shipped_files import shipped_at
+from flota.specs.volumes.shipped_files import WRITE_A_COPY, shipped_at
+from flota.specs.volumes.written_folders import folder_remedies, listed, written_folders
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
+from flota.v1.specs_pb2 import BackupPlan, ContainerSpec, ServiceSpec
 from flota.v1.types_pb2 import KeptPath, Mount, TaskState
 
 _MAX_ADDRESSES = 6
@@ -64,20 +65,38 @@ def restored_files(tables: ReadTables, before: Service, after: Service) -> Itera
     yield from (Finding(text, key="volumes") for text in left)
     if (holder := image_volumes.holder_of(before, tables) if after.implicit_volumes else None) is None:
         return
+    reports, with_new_code = kept_paths.reported(holder.status.container), []
     for path, name in sorted(after.implicit_volumes.items()):
         was_shipped, shipped = shipped_at(path, old.mounts), shipped_at(path, new.mounts)
-        has_new_files = shipped != was_shipped or (shipped is None and old.image != new.image)
-        is_edited = bool(kept_paths.reported(holder.status.container).get(path, KeptPath()).edited_files)
+        kept = reports.get(path, KeptPath())
         if is_given_up(path, new.mounts):
             if not is_given_up(path, old.mounts):
                 yield Finding(
                     f"new tasks start without its files in {path}, which stay in volume {name}", key="volumes"
                 )
-        elif is_edited and (has_new_files or (old.env, old.secrets) != (new.env, new.secrets)):
-            files = "files of the image" if shipped is None else "shipped files"
-            text = f"{files} that its task has changed in {path} may be restored; they are kept in {name}.replaced-TIME"
-            if mount_at(path, new.mounts) is None or was_shipped is None:
-                yield Finding(text, key="volumes")
+            continue
+        if kept.edited_files and (mount_at(path, new.mounts) is None or was_shipped is None):
+            yield from _edited_files(kept, old, new)
+        if shipped != was_shipped or old.image != new.image:
+            with_new_code.append(kept)
+    if folders := written_folders(with_new_code, new.mounts):
+        text = f"the new version finds what the former one has written to {listed(folders)}"
+        yield Finding(text, remedy=folder_remedies(folders), key="volumes")
+
+
+def _edited_files(kept: KeptPath, old: ContainerSpec, new: ContainerSpec) -> Iterator[Finding]:
+    """Say what the change does to the files of the image or the commit that the task has changed."""
+    was_shipped, shipped = shipped_at(kept.path, old.mounts), shipped_at(kept.path, new.mounts)
+    has_new_files = shipped != was_shipped or (shipped is None and old.image != new.image)
+    # A node of 0.12.0 restores shipped files for a variable too, and does not report them as shipped.
+    is_restored = shipped is None or kept.kind == KeptPath.KIND_IMAGE_FILES or old.secrets != new.secrets
+    if has_new_files or (is_restored and (old.env, old.secrets) != (new.env, new.secrets)):
+        files = "files of the image" if shipped is None else "shipped files"
+        text = f"{files} that its task has changed in {kept.path} may be restored"
+        yield Finding(f"{text}; they are kept in {kept.volume}.replaced-TIME", key="volumes")
+    if not is_restored and old.env != new.env:
+        text = f"its task has changed {listed(kept.edited_files)}, which the changed variables do not restore"
+        yield Finding(text, remedy=WRITE_A_COPY, key="environment")
 
 
 def ended_protection(

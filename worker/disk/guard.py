@@ -1,7 +1,7 @@
 """Keeps the node's disk from filling up: deletes archived logs, prunes caches, evicts a task, or reports the cause.
 
-The snapshots that backups have kept go first. It never deletes the logs of existing tasks or a volume,
-and never stops a standalone container. eviction.py chooses the task to evict.
+The snapshots that backups have kept go first, and the older versions of saved files after the caches. It never deletes
+the logs of existing tasks or a volume, and never stops a standalone container. eviction.py chooses the task to evict.
 """
 
 import asyncio
@@ -9,6 +9,7 @@ import math
 import os
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,9 +25,11 @@ from flota.worker.agent.node_pressure import RELIEF, disk_thresholds
 from flota.worker.disk.eviction import Measurement, victim
 from flota.worker.disk.spare_space import SpareSpace
 from flota.worker.disk.usage_scan import LAYER, LOG, TIME_LIMIT, VOLUME, Survey
+from flota.worker.kept_files import older_versions
 from flota.worker.logs.archive import Archive
 from flota.worker.tasks.tasks import Tasks
 from flota.worker.volumes import idle_snapshots
+from flota.worker.volumes.store import Volumes
 
 _log = structlog.get_logger("disk")
 # The highest expected write rate, in bytes per second. The guard polls again before writes at this rate could use up
@@ -85,8 +88,9 @@ class DiskGuard:
         collect: Callable[[], Awaitable[None]],
         archive: Archive,
         spare: SpareSpace,
+        volumes: Volumes,
     ) -> None:
-        self._archive, self._spare = archive, spare
+        self._archive, self._spare, self._volumes = archive, spare, volumes
         self._state, self._survey, self._tasks, self._collect = state, survey, tasks, collect
         # Earlier measurements by unit, oldest first.
         self._baselines: dict[str, deque[Measurement]] = defaultdict(lambda: deque(maxlen=_BASELINES))
@@ -95,8 +99,11 @@ class DiskGuard:
     async def run(self) -> None:
         """Runs until cancelled. Raises OSError."""
         now = asyncio.get_running_loop().time
-        examination = _Due()
+        examination, of_volumes = _Due(), _Due()
         while True:
+            has_own_disk = await asyncio.to_thread(self._volumes_have_own_disk)
+            if has_own_disk and now() >= of_volumes.at and not await self._delete_older_versions():
+                of_volumes = _Due(now() + _RECHECK_INTERVAL)
             spaces = await self._shrink_archive()
             if any(space.free < space.reserve for space in spaces):
                 if examination.is_reached(now(), spaces):
@@ -152,6 +159,7 @@ class DiskGuard:
                 await self._collect()
         except (OSError, FlotaError) as error:
             _log.warning("cannot collect caches on a disk that is nearly full", reason=repr(error))
+        await self._delete_older_versions()
         for seconds in (_QUICK_LIMIT, TIME_LIMIT):
             if await asyncio.to_thread(self._scarce) is None:
                 return True
@@ -161,6 +169,27 @@ class DiskGuard:
             if not any(layer.incomplete for layer in layers):
                 break
         await self._report_causes()
+        return False
+
+    async def _delete_older_versions(self) -> bool:
+        """Relieve the volumes' disk if it is nearly full, and return whether it has room."""
+
+        def has_room(factor: float = RELIEF) -> bool:
+            return all(space.free >= space.reserve * factor for space in _spaces_of(self._volumes.directory))
+
+        try:
+            if not await asyncio.to_thread(has_room, 1):
+                await older_versions.give_way(self._volumes, has_room)
+            return await asyncio.to_thread(has_room, 1)
+        except FileNotFoundError:
+            return True
+        except OSError as error:
+            _log.warning("cannot delete older versions of saved files", reason=str(error))
+            return False
+
+    def _volumes_have_own_disk(self) -> bool:
+        with suppress(OSError):
+            return self._volumes.directory.stat().st_dev != self._state.stat().st_dev
         return False
 
     async def _evict_one(self, layers: Sequence[DiskItem]) -> bool:

@@ -25,15 +25,14 @@ from flota.specs.volumes.implicit import labels_for, name_for
 from flota.specs.volumes.kept_paths import KeptPaths
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver, KeptPath, Mount
-from flota.worker.kept_files import refreshing, seeds
+from flota.worker.kept_files import list_files, own_copies, refreshing, seeds
 from flota.worker.kept_files.implicit_volumes import ImplicitVolumes
-from flota.worker.kept_files.listing import Version
 from flota.worker.kept_files.places import Places, holds_files, new_volume, own_directory
-from flota.worker.kept_files.refresh import Mode
+from flota.worker.kept_files.refresh import Mode, Order
 from flota.worker.runtime.container import Container
 from flota.worker.runtime.filesystem import rootfs_paths
 from flota.worker.runtime.filesystem.directories import Directories
-from flota.worker.runtime.filesystem.mounts import Mounter, delete, unmount_below
+from flota.worker.runtime.filesystem.mounts import Mounter
 from flota.worker.runtime.filesystem.rootfs import ContainerPaths
 from flota.worker.volumes.store import Volumes
 
@@ -76,26 +75,24 @@ class CarryOver:
         It has the files of `layers`, and gets the writes from `Saving.save_writes`.
         """
         mount, mounter, paths = task.spec.container.mounts[number], self._mounter(), self._directories.paths(task.id)
-        path, place = target_of(mount), paths.bundle / "images" / str(number) / "original"
+        path, place = target_of(mount), own_copies.original_of(paths, number).parent
         kept = new_volume(task, path)
 
         def mount_seed() -> seeds.Seed:
-            unmount_below(place)
-            delete(place)
-            for directory in ("whole", "empty"):
-                (place / directory).mkdir(parents=True)
-            mounter.lowers(place / "whole", place / "empty", layers)
+            whole = own_copies.mount_original(mounter, paths, number, layers)
             # The files of a copy have their container's user, and no idmapped mount shifts the layer.
             own = paths.state / "images" / str(number) / "upper" / mount.image_subpath
             uid, gid = (own.lstat().st_uid, own.lstat().st_gid) if lexists(own) else (0, 0)
-            return seeds.seed_of(place, place / "whole", mount, layers, uid, gid)
+            return seeds.seed_of(place, whole, mount, layers, uid, gid)
 
         seed = await mounter.call(mount_seed)
         volume = Mount(source=kept.volume, volume_labels=labels_for(task, path))
         data = await self._volumes.use(task.id, volume, Path(seed.content))
         async with self._volumes.lock(kept.volume):
-            version = Version(seed.kind, seed.digest, (), refreshing.settings_of(task))
-            await refreshing.run(Mode.NOTE, Path(seed.content), data, version, None)
+            version = refreshing.version_of(task, seed.kind, seed.digest)
+            await refreshing.run(
+                Order(Mode.NOTE, version, self._volumes.has_lists_outside), Path(seed.content), data, None
+            )
             await in_thread(seeds.give_volume, data, seed.uid, seed.gid)
         return kept
 
@@ -147,6 +144,7 @@ async def rename(volumes: Volumes, data: Path, name: str, labels: Mapping[str, s
 
     def move() -> None:
         if is_dir(data):
+            list_files.copy(data, volumes.mountpoint(name))
             sync_directory(volumes.directory)
             # This replaces only an empty directory.
             data.rename(volumes.mountpoint(name))

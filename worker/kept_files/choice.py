@@ -23,7 +23,7 @@ from flota.specs.volumes.kept_paths import KeptPaths
 from flota.specs.volumes.shipped_files import shipped_at
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import KeptPath
-from flota.worker.kept_files.listing import has_listing
+from flota.worker.kept_files.list_files import has_listing
 from flota.worker.kept_files.places import Places, holds_files, is_kept, new_volume, own_directory
 from flota.worker.kept_files.writes import has_writes
 from flota.worker.runtime.container import BadContainer, Container

@@ -3,23 +3,25 @@
 import copy
 import json
 import os
-from collections.abc import Callable
+import stat
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from flota.base.background import in_thread
+from flota.base.files.complete_io import raise_if_disk_error
 from flota.base.files.path_checks import is_dir, lexists
 from flota.rpc.errors import FlotaError
-from flota.specs.volumes import kept_paths
 from flota.specs.volumes.image_volumes import is_shipped, mount_at, target_of
 from flota.specs.volumes.implicit import IMPLICIT
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import KeptPath
-from flota.worker.kept_files import refreshing, saved, seeds, writes
-from flota.worker.kept_files.listing import Kind, Version, read_listing
+from flota.worker.kept_files import list_files, new_mounts, refreshing, saved, seeds, writes
+from flota.worker.kept_files.list_files import read_listing
+from flota.worker.kept_files.listing import Kind
 from flota.worker.kept_files.places import Places, holds_files
-from flota.worker.kept_files.refresh import Mode
+from flota.worker.kept_files.refresh import Mode, Order
 from flota.worker.runtime.container import BadContainer, ContainerError
 from flota.worker.runtime.execution.monitor import Record
 from flota.worker.runtime.filesystem import rootfs_paths
@@ -39,15 +41,23 @@ class ImplicitVolumes:
     _volumes: Volumes
     _users: Callable[[], UserNamespace | None] = lambda: None
 
-    def inspect(self, kept: KeptPath) -> KeptPath:
-        """Return the record with the present kind and state. Blocks. Raises OSError, BadContainer."""
-        data, found = self._data(kept), copy.deepcopy(kept)
-        found.kind = KeptPath.Kind.Value(f"KIND_{read_listing(data).version.kind.name}")
-        if not kept_paths.is_held(kept) and writes.has_writes(data):
-            found.state = KeptPath.STATE_WRITTEN
-        if found.kind and kept_paths.is_held(found) and not kept.edited_files and writes.has_edits(data):
-            found.edited_files.append(kept.path)
-        return found
+    def inspect(self, kept: KeptPath, digests: writes.Digests) -> KeptPath:
+        """Return the record with the present kind and writes. Blocks. Raises OSError, BadContainer."""
+        listing = read_listing(data := self._data(kept))
+        found, kind = writes.find(data, listing, digests), listing.version.kind
+
+        def in_container(path: str) -> str:
+            return (
+                kept.path if kind is Kind.SHIPPED_FILE else f"{kept.path}/{os.fsencode(path).decode(errors='replace')}"
+            )
+
+        record = copy.deepcopy(kept)
+        record.kind = KeptPath.Kind.Value(f"KIND_{kind.name}")
+        record.state = KeptPath.STATE_WRITTEN if found else KeptPath.STATE_UNWRITTEN
+        record.written_folders[:] = map(in_container, found.folders)
+        record.edited_files[:] = map(in_container, found.edited)
+        record.has_other_writes = found.has_others
+        return record
 
     async def fill_volume(self, kept: KeptPath, former: KeptPath) -> None:
         """Copy the files of the former place into a named volume. Raises ContainerError."""
@@ -56,6 +66,7 @@ class ImplicitVolumes:
             async with self._volumes.lock(kept.volume):
                 if await in_thread(would_hide, source, target):
                     raise BadContainer(f"volume {kept.volume} has files, which would hide those of the image's VOLUME")
+                await in_thread(list_files.copy, source, target)
                 # The container has made the mount points of its other mounts in the volume.
                 await copy_up(source, target, merges=True)
         except OSError as error:
@@ -68,6 +79,8 @@ class ImplicitVolumes:
         """
         try:
             async with self._volumes.lock(kept.volume):
+                if self._volumes.has_lists_outside:
+                    await in_thread(list_files.convert, self._data(kept))
                 await self.refresh(Mode.REPLACE, task, image_id, kept)
                 return await saved.keep_replaced_files(self._volumes, kept.volume)
         except OSError as error:
@@ -76,10 +89,10 @@ class ImplicitVolumes:
     async def refresh(self, mode: Mode, task: Task, image_id: str, kept: KeptPath) -> None:
         """Run refresh.py with the files of the task's container, if it is due. Raises ContainerError, OSError."""
         paths, given = self._directories.paths(task.id), task.spec.container.mounts
-        path, data = kept.path, self._data(kept)
+        path, data, left = kept.path, self._data(kept), task.inherited_volumes
         listing, users = await in_thread(read_listing, data), None if task.spec.container.userns else self._users()
         below = await in_thread(_mount_points_below, path, paths)
-        version = Version(Kind.IMAGE_FILES, image_id, below, refreshing.settings_of(task))
+        version = refreshing.version_of(task, Kind.IMAGE_FILES, image_id, below)
         number = next((number for number, one in enumerate(given) if is_shipped(one) and target_of(one) == path), None)
         place = seeds.place_beneath(paths, path) if number is None else paths.bundle / f"images/{number}"
         if seed := await in_thread(seeds.read_seed, place):
@@ -92,17 +105,22 @@ class ImplicitVolumes:
                 return
             content = await in_thread(rootfs_paths.resolve, paths.rootfs, path)
             if not listing.files and not await in_thread(holds_files, content):
-                is_new_image = mode is Mode.REPLACE and task.inherited_volumes.image_id not in ("", image_id)
-                if is_new_image and not await in_thread(writes.has_writes, data):
-                    # An unwritten volume gets the directories and owners that a new one would have.
-                    await copy_up(content, data, users, merges=True, keeps_owners=True)
+                is_new_image = mode is Mode.REPLACE and (left.former_image_id or left.image_id) not in ("", image_id)
+                if is_new_image and not await in_thread(writes.has_writes, data, with_hidden=True):
+                    await in_thread(_clear, data, below)
+                    await copy_up(content, data, users, merges=True)
                 return
             if not await in_thread(is_dir, content):
                 # The image lacks the path, and the container's mount point is in a mount above it.
                 await in_thread((content := place / "empty").mkdir, parents=True, exist_ok=True)
-        if listing.version != version:
-            created = (await in_thread(paths.config.stat)).st_mtime_ns
-            await refreshing.run(mode, content, data, version, users, created)
+        if listing.version.is_same(version):
+            return
+        if mode is Mode.REPLACE:
+            await new_mounts.fill(self._volumes, task, kept)
+        former = listing.version._replace(secrets=listing.version.secrets or left.former_secrets_digest)
+        created = (await in_thread(paths.config.stat)).st_mtime_ns
+        order = Order(mode, version, self._volumes.has_lists_outside, version.restores(former), created)
+        await refreshing.run(order, content, data, users)
 
     def has_stale_working_directory(self, container_id: str) -> bool:
         """Whether a created container has entered another directory than its path now leads to. Blocks."""
@@ -118,7 +136,7 @@ class ImplicitVolumes:
         """Delete an implicit volume that no container uses, if it has only the files of an image."""
 
         def is_unwritten(volume: Volume) -> bool:
-            return IMPLICIT in volume.labels and not writes.has_writes(self._volumes.mountpoint(name))
+            return IMPLICIT in volume.labels and not writes.has_writes(self._volumes.mountpoint(name), with_hidden=True)
 
         with suppress(OSError, FlotaError):
             await self._volumes.remove_if(name, is_unwritten)
@@ -130,6 +148,19 @@ class ImplicitVolumes:
 def would_hide(source: Path, volume: Path) -> bool:
     """Whether the volume has other files than an interrupted copy of `source`, which holds some. Raises OSError."""
     return holds_files(volume) and not is_being_filled(volume) and holds_files(source)
+
+
+def _clear(data: Path, mount_points: Collection[str]) -> None:
+    """Delete the empty files and folders of an unwritten volume, except a created container's mount points. Blocks."""
+    for folder, subfolders, names, here in os.fwalk(data, topdown=False, onerror=raise_if_disk_error):
+        for name in (*subfolders, *names):
+            if os.path.relpath(f"{folder}/{name}", data) in (*mount_points, LIST_FOLDER):
+                continue
+            status = os.lstat(name, dir_fd=here)
+            if stat.S_ISDIR(status.st_mode) and not os.listdir(f"{folder}/{name}"):
+                os.rmdir(name, dir_fd=here)
+            elif not stat.S_ISDIR(status.st_mode) and not status.st_size:
+                os.unlink(name, dir_fd=here)
 
 
 def _mount_points_below(path: str, paths: ContainerPaths) -> tuple[str, ...]:

@@ -4,18 +4,14 @@ import hashlib
 import json
 import os
 import stat
-from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, NamedTuple
 
-from flota.base.files.descriptors import Closing
-from flota.worker.volumes.copy_up import LIST_FOLDER
-
-LIST, NEW = f"{LIST_FOLDER}/list", ".flota-fill-new"
+# The temporary name of a file that is about to replace another.
+NEW = ".flota-fill-new"
+DIGEST_LENGTH = 32
 _MAX_LIST_SIZE = 64 << 20
-_FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
-_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class Kind(StrEnum):
@@ -29,7 +25,7 @@ class Kind(StrEnum):
 
 
 class Version(NamedTuple):
-    """What the listed files came from. A refresh is due when any part differs."""
+    """What the listed files came from."""
 
     kind: Kind = Kind.EMPTY
     # The image's id, or a digest of the shipped files. It is empty during a refresh.
@@ -38,6 +34,19 @@ class Version(NamedTuple):
     mount_points: tuple[str, ...] = ()
     # A digest of the task's variables and secrets.
     settings: str = ""
+    # A digest of its secrets alone; empty if it is unknown.
+    secrets: str = ""
+
+    def is_same(self, other: Version) -> bool:
+        """Whether no refresh is due."""
+        return self._replace(secrets="") == other._replace(secrets="")
+
+    def restores(self, former: Version) -> bool:
+        """Whether edited text files get their content back, as an entrypoint may have filled in a former value.
+
+        Variables leave shipped files alone, as under Compose. A former password must not stay in any file.
+        """
+        return self.settings != former.settings and (self.kind is Kind.IMAGE_FILES or self.secrets != former.secrets)
 
     @classmethod
     def parse(cls, parts: list[Any]) -> Version:
@@ -70,6 +79,15 @@ class Listing:
     # The mode and owner that the image gives each file and directory.
     attributes: dict[str, str] = field(default_factory=dict)
 
+    @classmethod
+    def parse(cls, version: Version, files: Any, attributes: Any) -> Listing:
+        """Convert the JSON form. Raises ValueError, TypeError, AttributeError."""
+        entries = {
+            name: Entry(list(digests), int(size), int(time), bool(is_own))
+            for name, (digests, size, time, is_own) in files.items()
+        }
+        return cls(version, entries, dict(attributes))
+
 
 def digest_of(path: str, status: os.stat_result, here: int | None = None) -> str:
     """Return a digest of a file's content, or of a link's target."""
@@ -78,52 +96,10 @@ def digest_of(path: str, status: os.stat_result, here: int | None = None) -> str
     if not stat.S_ISREG(status.st_mode):
         return f"type {stat.S_IFMT(status.st_mode)}"
     with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=here), "rb") as file:
-        return hashlib.file_digest(file, hashlib.sha256).hexdigest()[:32]
+        return hashlib.file_digest(file, hashlib.sha256).hexdigest()[:DIGEST_LENGTH]
 
 
-def has_listing(top: str | os.PathLike[str]) -> bool:
-    """Whether the volume has a list."""
-    # A network share may keep root out of the directory.
-    with suppress(FileNotFoundError, PermissionError):
-        if stat.S_ISDIR(os.lstat(os.path.join(top, LIST_FOLDER)).st_mode):
-            return stat.S_ISREG(os.lstat(os.path.join(top, LIST)).st_mode)
-    return False
-
-
-def read_listing(top: str | os.PathLike[str]) -> Listing:
-    """Return the volume's list. It is empty if a task has deleted or damaged it."""
-    with suppress(FileNotFoundError, ValueError, TypeError, AttributeError, RecursionError):
-        if has_listing(top):
-            with (
-                Closing(os.open(os.path.join(top, LIST_FOLDER), _DIRECTORY)) as folder,
-                open(os.open(os.path.basename(LIST), _FILE, dir_fd=folder), "rb") as file,
-            ):
-                words, settings, files, attributes = json.loads(file.read(_MAX_LIST_SIZE))
-            entries = {
-                name: Entry(list(digests), int(size), int(time), bool(is_own))
-                for name, (digests, size, time, is_own) in files.items()
-            }
-            shipped = (one for one in (Kind.SHIPPED_FILE, Kind.SHIPPED_FOLDER) if words.startswith(f"{one} "))
-            kind = next(shipped, Kind.IMAGE_FILES)
-            version_id, *mount_points = words.removeprefix(f"{kind} ").split(" ")
-            return Listing(Version(kind, version_id, tuple(mount_points), settings), entries, dict(attributes))
-    return Listing()
-
-
-def write_listing(listing: Listing) -> None:
-    """Replace the list of the working directory."""
-    kind, version_id, mount_points, settings = listing.version
-    words = " ".join([kind] * (kind is not Kind.IMAGE_FILES) + [version_id, *mount_points]) if version_id else ""
-    with suppress(FileNotFoundError):
-        os.unlink(NEW)
-    with open(os.open(NEW, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(json.dumps([words, settings, listing.files, listing.attributes]).encode())
-        file.flush()
-        os.fsync(file.fileno())
-    with suppress(FileNotFoundError, IsADirectoryError):
-        os.unlink(LIST_FOLDER)
-    os.makedirs(LIST_FOLDER, 0o755, exist_ok=True)
-    os.rename(NEW, LIST)
-    for path in (LIST_FOLDER, "."):
-        with Closing(os.open(path, _DIRECTORY)) as folder:
-            os.fsync(folder)
+def read_json(name: str, folder: int) -> Any:
+    """Read a stored list. Also raises ValueError, RecursionError."""
+    with open(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder), "rb") as file:
+        return json.loads(file.read(_MAX_LIST_SIZE))

@@ -9,12 +9,15 @@ import filecmp
 import os
 import shutil
 import stat
+from collections import Counter
 from contextlib import suppress
 from enum import Enum, auto
+from functools import cached_property
 from pathlib import Path
 
 from flota.base.files.descriptors import Closing
 from flota.worker.images.layers.attributes import copy_attributes
+from flota.worker.kept_files import older_versions
 from flota.worker.kept_files.listing import NEW
 from flota.worker.volumes.copy_up import copy_file
 
@@ -40,23 +43,28 @@ def merge(source: Path, target: Path, conflict: Conflict) -> None:
 
 
 def _merge(source: int, target: int, conflict: Conflict) -> None:
+    free_name = _FreeNames(target).next_for
     for name in os.listdir(source):
         arriving, present, new_name = os.lstat(name, dir_fd=source), _status(name, target), name
+        are_files = present is not None and stat.S_ISREG(arriving.st_mode) and stat.S_ISREG(present.st_mode)
         if present is not None and not (stat.S_ISDIR(arriving.st_mode) and stat.S_ISDIR(present.st_mode)):
-            are_files = stat.S_ISREG(arriving.st_mode) and stat.S_ISREG(present.st_mode)
             if are_files and conflict is Conflict.RENAME_PRESENT and _have_same_content(name, source, target):
                 continue
             if are_files and conflict is Conflict.OVERWRITE:
                 _overwrite(name, source, target)
                 continue
             if conflict is Conflict.RENAME_ARRIVING:
-                new_name = _free_name(name, target)
+                new_name = free_name(name)
             elif conflict is not Conflict.REPLACE or stat.S_ISDIR(arriving.st_mode) or stat.S_ISDIR(present.st_mode):
-                os.rename(name, _free_name(name, target), src_dir_fd=target, dst_dir_fd=target)
+                os.rename(name, older := free_name(name), src_dir_fd=target, dst_dir_fd=target)
+                if are_files:
+                    older_versions.mark(_path(target, older), name, is_newer=False)
         if stat.S_ISDIR(arriving.st_mode):
             _move_directory(name, source, new_name, target, conflict)
         else:
             _move_file(name, source, new_name, target)
+        if are_files and new_name != name:
+            older_versions.mark(_path(target, new_name), name, is_newer=True)
     os.fsync(target)
 
 
@@ -76,9 +84,25 @@ def _have_same_content(name: str, source: int, target: int) -> bool:
     return filecmp.cmp(_path(source, name), _path(target, name), shallow=False)
 
 
-def _free_name(name: str, folder: int) -> str:
-    stem, taken = os.fsdecode(os.fsencode(name)[:_MAX_STEM]), set(os.listdir(folder))
-    return next(free for number in range(1, len(taken) + 2) if (free := f"{stem}.~{number}~") not in taken)
+class _FreeNames:
+    """Names the versions of a folder's files. A later version has a higher number, also after deletions."""
+
+    def __init__(self, folder: int) -> None:
+        self._folder = folder
+
+    @cached_property
+    def _highest(self) -> Counter[str]:
+        highest = Counter[str]()
+        for found in filter(None, map(older_versions.VERSION.fullmatch, os.listdir(self._folder))):
+            highest[found[1]] = max(highest[found[1]], int(found[2]))
+        return highest
+
+    def next_for(self, name: str) -> str:
+        stem = os.fsdecode(os.fsencode(name)[:_MAX_STEM])
+        while True:
+            self._highest[stem] += 1
+            if _status(free := f"{stem}.~{self._highest[stem]}~", self._folder) is None:
+                return free
 
 
 def _move_directory(name: str, source: int, new_name: str, target: int, conflict: Conflict) -> None:

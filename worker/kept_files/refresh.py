@@ -1,14 +1,14 @@
 """Brings the image's files in an implicit volume up to date. It is a separate program that chroots into the volume.
 
-    python -m flota.worker.kept_files.refresh MODE CONTENT VERSION CREATED VOLUME [USER-NAMESPACE]
+    python -m flota.worker.kept_files.refresh ORDER CONTENT VOLUME [USER-NAMESPACE]
 
 As with `git pull`, the files that a task has added stay. So do its changes to a file that is the same in the new image,
-unless the settings have changed: an entrypoint may have filled in a variable or a secret. Before a changed file is
-replaced, it is moved into the directory ASIDE. Only files whose content came from an image are ever deleted. A new mode
-or owner in the image reaches the volume's file or directory, and leaves its content alone.
+unless the order restores them. Before a changed file is replaced, it is moved into the directory ASIDE. Only files
+whose content came from an image are ever deleted. A new mode or owner in the image reaches the volume's file or
+directory, and leaves its content alone.
 
-The volume has the list of the image's files, so that it moves with them. While files are replaced, the list has the
-digests of both versions. An interrupted run is therefore completed by the next one, with any image.
+While files are replaced, the list has the digests of both versions. An interrupted run is therefore completed by the
+next one, with any image.
 """
 
 import json
@@ -20,13 +20,15 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from enum import StrEnum
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
 from flota.base.files.complete_io import raise_if_disk_error
 from flota.base.files.descriptors import Closing
 from flota.worker.files.chroot import enter
 from flota.worker.images.layers.attributes import chown, copy_attributes
-from flota.worker.kept_files.listing import NEW, Entry, Kind, Listing, Version, digest_of, read_listing, write_listing
+from flota.worker.kept_files.list_files import ListFile, opened
+from flota.worker.kept_files.listing import NEW, Entry, Kind, Listing, Version, digest_of
 from flota.worker.volumes.copy_up import LIST_FOLDER, copy_file
 from flota.worker.volumes.transfer.system import sync_file_system
 
@@ -34,6 +36,8 @@ ASIDE = ".flota-fill-aside"
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 # Among an entry's digests while its file is being replaced, and in place of attributes while those are.
 _UNSETTLED = "?"
+# git takes a file for binary if it has a null byte among this many.
+_BINARY_TEST_SIZE = 8000
 
 
 class Mode(StrEnum):
@@ -44,6 +48,19 @@ class Mode(StrEnum):
     # Add the image's new programs, without which no container can be created. The former task may still run.
     ADD_PROGRAMS = "add-programs"
     REPLACE = "replace"
+
+
+class Order(NamedTuple):
+    """The settings of a run."""
+
+    mode: Mode
+    version: Version
+    # Whether the upgrade is final (list_files.py).
+    is_final: bool
+    # See `Version.restores`.
+    restores: bool = False
+    # When the runtime began to create the new container, in nanoseconds.
+    created: int = 0
 
 
 def _new_file() -> str:
@@ -66,6 +83,19 @@ def _status(path: str) -> os.stat_result | None:
 
 def _present(path: str) -> str:
     return digest_of(path, status) if (status := _status(path)) is not None else ""
+
+
+def _is_binary(path: str, status: os.stat_result | None, here: int | None = None) -> bool:
+    if status is None or not stat.S_ISREG(status.st_mode):
+        return False
+    with Closing(os.open(path, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=here)) as file:
+        return b"\0" in os.read(file, _BINARY_TEST_SIZE)
+
+
+def _is_edited_text(path: str, content: int, original: os.stat_result, entry: Entry) -> bool:
+    """No entrypoint fills a value into a binary file, such as a database, which may be empty in the image."""
+    is_binary = _is_binary(path, original, content) or _is_binary(path, _status(path))
+    return not is_binary and _present(path) != entry.digests[0]
 
 
 def _walk(content: int) -> Iterator[tuple[str, os.stat_result]]:
@@ -166,21 +196,21 @@ def _put(path: str, content: int, known: Sequence[str], wanted: str) -> None:
     os.rename(NEW, path)
 
 
-def refresh(mode: Mode, content: int, version: Version, created: int = 0) -> None:
+def refresh(order: Order, content: int, list_file: ListFile) -> None:
     """Update the working directory from the directory with the descriptor `content`. Raises OSError.
 
     A mount point is left alone, because replacing it would detach the new container's mount. The image's files that
-    it hides stay in the list, or they would count as written. `created` is when the runtime began to create that
-    container, in nanoseconds.
+    it hides stay in the list, or they would count as written.
     """
+    mode, version = order.mode, order.version
     mount_points, is_single_file = version.mount_points, version.kind is Kind.SHIPPED_FILE
 
     def is_free(path: str) -> bool:
         return not any(f"{path}/".startswith(f"{one}/") or one.startswith(f"{path}/") for one in mount_points)
 
-    old = read_listing(".")
+    old = list_file.read()
     if mode is Mode.REPLACE:
-        old = replace(old, files=_empty_files(mount_points, created) | old.files)
+        old = replace(old, files=_empty_files(mount_points, order.created) | old.files)
         if version.kind is Kind.SHIPPED_FOLDER:
             _give_made_directories(content, old, mount_points)
     found = {path: status for path, status in _walk(content) if mode is Mode.NOTE or is_free(path)}
@@ -201,14 +231,14 @@ def refresh(mode: Mode, content: int, version: Version, created: int = 0) -> Non
     }
     attributes = {path: _attributes(status) for path, status in found.items()}
     if mode is Mode.NOTE:
-        write_listing(Listing(version, new, attributes))
+        list_file.write(Listing(version, new, attributes), is_final=order.is_final)
         return
     stale = [
         path
         for path, entry in new.items()
         if path not in old.files
         or old.files[path].digests != entry.digests
-        or (version.settings != old.version.settings and _present(path) != entry.digests[0])
+        or (order.restores and _is_edited_text(path, content, found[path], entry))
     ]
     known = {path: old.files[path].replaceable if path in old.files else [] for path in stale}
     for path in stale:
@@ -222,7 +252,8 @@ def refresh(mode: Mode, content: int, version: Version, created: int = 0) -> Non
     unsettled |= {path: old.files[path]._replace(digests=[*{*old.files[path].digests, _UNSETTLED}]) for path in gone}
     if unsettled or altered:
         between = old.version._replace(kind=version.kind, id="")
-        write_listing(Listing(between, old.files | unsettled, old.attributes | dict.fromkeys(altered, _UNSETTLED)))
+        both = Listing(between, old.files | unsettled, old.attributes | dict.fromkeys(altered, _UNSETTLED))
+        list_file.write(both, is_final=order.is_final)
     for path in gone:
         if _present(path) in old.files[path].replaceable:
             _remove(path, lambda folder: folder in found or folder not in old.attributes or not is_free(folder))
@@ -234,7 +265,7 @@ def refresh(mode: Mode, content: int, version: Version, created: int = 0) -> Non
             _give_attributes(path, content, found[path])
         new |= {path: entry for path, entry in old.files.items() if not is_free(path)}
         attributes |= {path: one for path, one in old.attributes.items() if not is_free(path)}
-        _finish(content, found, Listing(version, new, attributes), old, stale)
+        list_file.write(_finish(content, found, Listing(version, new, attributes), old, stale), is_final=order.is_final)
 
 
 def _empty_files(mount_points: Sequence[str], created: int) -> dict[str, Entry]:
@@ -271,9 +302,12 @@ def _is_new_program(path: str, status: os.stat_result, old: Listing) -> bool:
     return all((one := _status(parent)) is None or stat.S_ISDIR(one.st_mode) for parent in _from_top(path)[:-1])
 
 
-def _finish(content: int, found: dict[str, os.stat_result], new: Listing, old: Listing, stale: Sequence[str]) -> None:
-    """Create the image's empty directories, and write the final list once the files are on the disk."""
-    for path in (path for path, status in found.items() if stat.S_ISDIR(status.st_mode)):
+def _finish(
+    content: int, found: dict[str, os.stat_result], new: Listing, old: Listing, stale: Sequence[str]
+) -> Listing:
+    """Create the image's new empty directories, and return the final list once the files are on the disk."""
+    # A directory that a task has deleted stays deleted, like a file.
+    for path in (path for path, status in found.items() if stat.S_ISDIR(status.st_mode) and path not in old.attributes):
         parents = map(_status, _from_top(path)[:-1])
         if _status(path) is None and all(one is None or stat.S_ISDIR(one.st_mode) for one in parents):
             _make_directories(_from_top(path), content)
@@ -286,16 +320,21 @@ def _finish(content: int, found: dict[str, os.stat_result], new: Listing, old: L
     if stale or new.attributes != old.attributes:
         with Closing(os.open(".", _DIRECTORY)) as top:
             sync_file_system(top)
-    write_listing(replace(new, files=files))
+    return replace(new, files=files)
+
+
+def main(order: str, content: str, volume: str, *users: str) -> None:
+    mode, version, *rest = json.loads(order)
+    with Closing(os.open(content, _DIRECTORY)) as source, opened(Path(volume)) as list_file:
+        os.umask(0)
+        enter(volume, *users)
+        os.chdir("/")
+        refresh(Order(Mode(mode), Version.parse(version), *rest), source, list_file)
 
 
 if __name__ == "__main__":
     try:
-        opened = os.open(sys.argv[2], _DIRECTORY)
-        os.umask(0)
-        enter(*sys.argv[5:])
-        os.chdir("/")
-        refresh(Mode(sys.argv[1]), opened, Version.parse(json.loads(sys.argv[3])), int(sys.argv[4]))
+        main(*sys.argv[1:])
     except OSError as failure:
         print(failure, file=sys.stderr)
         sys.exit(1)

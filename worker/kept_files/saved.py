@@ -6,7 +6,6 @@ import hashlib
 import os
 import re
 import secrets
-import stat
 import zlib
 from collections.abc import Mapping
 from contextlib import suppress
@@ -14,14 +13,16 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path, PurePosixPath
 
-from flota.base.background import in_thread, to_the_end
+from flota.base.background import in_thread
 from flota.base.files.durable_files import sync_directory
-from flota.base.files.path_checks import exists
+from flota.base.files.path_checks import is_dir, is_symlink, matching
 from flota.rpc.errors import FlotaError
 from flota.specs.access.ownership import STACK
-from flota.specs.volumes.volume_labels import SAVED_PATH, SAVED_RUN_TIME, SINGLE_FILES
+from flota.specs.volumes.kept_names import original_of
+from flota.specs.volumes.volume_labels import DELETED_VERSIONS, SAVED_PATH, SAVED_RUN_TIME, SINGLE_FILES
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver
+from flota.worker.kept_files.merging import Conflict, merge
 from flota.worker.kept_files.refresh import ASIDE
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.filesystem import mounts
@@ -39,7 +40,8 @@ def name_for(task: Task, time: datetime, directory: str) -> str:
 def merged_name(task: Task, path: str) -> str:
     """Return the name of the volume for all writes of the task's service to that path on this node."""
     folder = re.sub("[^a-zA-Z]", "", PurePosixPath(path).name)[:20]
-    digest = hashlib.sha256(f"{task.service_id} {task.node_id} {path}".encode()).hexdigest()[:12]
+    # The label makes the name differ from that of 0.12.0, whose files must never become older versions.
+    digest = hashlib.sha256(f"{task.service_id} {task.node_id} {path} {DELETED_VERSIONS}".encode()).hexdigest()[:12]
     return f"{task.service_annotations.name}.saved-{folder}-{digest}"
 
 
@@ -98,23 +100,32 @@ async def _move_or_copy(data: Path, target: Path) -> None:
 
 
 async def keep_replaced_files(volumes: Volumes, name: str) -> str:
-    """Make a volume of the files that a refresh has set aside, and return its name; empty if there are none.
+    """Merge the files that were set aside in a volume into its volume of replaced files, and return that one's name.
 
-    They stay where they are until then. Raises OSError.
+    The name is empty if there are no such files. They stay where they are until then. Raises OSError.
     """
+    aside = volumes.mountpoint(name) / ASIDE
 
-    def move() -> str:
-        aside = volumes.mountpoint(name) / ASIDE
-        if not exists(aside) or not stat.S_ISDIR(aside.lstat().st_mode) or (volume := volumes.get(name)) is None:
+    def find_or_create() -> str:
+        if is_symlink(aside) or not is_dir(aside) or (volume := volumes.get(name)) is None:
             return ""
+        for found in filter(None, (volumes.get(one.name) for one in matching(volumes.directory, f"{name}.replaced-*"))):
+            if original_of(found.name) == name and {SINGLE_FILES, DELETED_VERSIONS} <= found.labels.keys():
+                return found.name
         now = datetime.now(UTC)
+        labels = {key: value for key, value in volume.labels.items() if key == STACK}
         kept = f"{name}.replaced-{now:%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
-        labels = {key: value for key, value in volume.labels.items() if key == STACK} | {SINGLE_FILES: ""}
-        volumes.create_files(Volume(kept, now.isoformat(), labels, {}))
+        volumes.create_files(Volume(kept, now.isoformat(), labels | {SINGLE_FILES: "", DELETED_VERSIONS: "0"}, {}))
         sync_directory(volumes.directory)
-        aside.rename(volumes.mountpoint(kept))
-        sync_directory(volumes.directory / kept)
-        volumes.changed()
         return kept
 
-    return await to_the_end(asyncio.to_thread(move))
+    def move(kept: str) -> None:
+        conflict = Conflict.RENAME_ARRIVING if volumes.users(kept) else Conflict.RENAME_PRESENT
+        merge(aside, volumes.mountpoint(kept), conflict)
+        mounts.delete(aside)
+        volumes.changed()
+
+    if kept := await in_thread(find_or_create):
+        async with volumes.lock(kept):
+            await in_thread(move, kept)
+    return kept

@@ -16,7 +16,8 @@ from flota.base.files.complete_io import raise_if_disk_error
 from flota.base.files.path_checks import is_dir, is_file
 from flota.specs.volumes.image_volumes import is_shipped, nearest_mount, target_of
 from flota.v1.types_pb2 import Mount
-from flota.worker.kept_files.listing import Kind, read_listing
+from flota.worker.kept_files.list_files import read_listing
+from flota.worker.kept_files.listing import Kind
 from flota.worker.runtime.container import Container
 from flota.worker.runtime.filesystem import mounts, rootfs_paths
 from flota.worker.runtime.filesystem.rootfs import ContainerPaths

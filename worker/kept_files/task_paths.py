@@ -5,7 +5,7 @@ import copy
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from flota.base.background import cancel, wait_at_most
 from flota.rpc.errors import FlotaError
@@ -17,6 +17,7 @@ from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import ContainerStatus, KeptPath, Mount
 from flota.worker.kept_files.node_files import FindImage, KeptFiles
 from flota.worker.kept_files.places import is_kept
+from flota.worker.kept_files.writes import Digests
 from flota.worker.runtime.container import ContainerError
 
 # Seconds between checks. A single replica's first write is urgent, because its node may be lost at any time.
@@ -36,6 +37,7 @@ class TaskPaths:
     _report: Callable[[KeptPaths, str], None]
     _files: KeptFiles
     _find_image: FindImage
+    _digests: dict[str, Digests] = field(default_factory=dict)
 
     @property
     def _reported(self) -> KeptPaths:
@@ -160,16 +162,19 @@ class TaskPaths:
 
     def _inspect(self, task: Task, known: KeptPath) -> KeptPath:
         """Return the path's present record. Blocks."""
-        kept, path = copy.deepcopy(known), known.path
+        path = known.path
         # A mounted volume is not searched, as it may be on a server that hangs.
         if mount_at(path, task.spec.container.mounts) is not None:
+            kept = copy.deepcopy(known)
             kept.state = KeptPath.STATE_WRITTEN
             return kept
-        # A volume that was written once stays so, also if its files are deleted.
-        former = kept_paths.inherited(task.inherited_volumes).get(path, KeptPath())
-        was_written = kept.volume and (is_held(kept) or (is_held(former) and is_same_place(former, kept)))
-        kept.state = KeptPath.STATE_WRITTEN if was_written else KeptPath.STATE_UNWRITTEN
+        kept = self._files.volumes.inspect(known, self._digests.setdefault(path, {}))
         # The writes to a task's own copy reach the volume only when the task ends.
         if (index := self._shipped().get(path)) is not None and self._files.saving.has_written(task.id, index):
-            kept.state, kept.edited_files[:] = KeptPath.STATE_WRITTEN, [path]
-        return self._files.volumes.inspect(kept)
+            kept.state, kept.edited_files[:], kept.has_other_writes = KeptPath.STATE_WRITTEN, [path], True
+        # A spool is often empty, so a volume stays held after its files are deleted. An update ends that.
+        left = task.inherited_volumes
+        former = KeptPath() if left.image_id else kept_paths.inherited(left).get(path, KeptPath())
+        if kept.volume and not is_held(kept) and (is_held(known) or (is_held(former) and is_same_place(former, kept))):
+            kept.state = KeptPath.STATE_EMPTIED
+        return kept

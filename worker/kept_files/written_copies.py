@@ -9,8 +9,10 @@ from pathlib import Path, PurePosixPath
 from flota.base.background import in_thread
 from flota.base.files.descriptors import Closing
 from flota.base.files.path_checks import exists, is_dir, matching
+from flota.specs.volumes.volume_labels import DELETED_VERSIONS
 from flota.v1.types_pb2 import Driver, Mount
 from flota.worker.kept_files.merging import Conflict, merge
+from flota.worker.kept_files.own_copies import is_unchanged, original_of
 from flota.worker.kept_files.seeds import is_single_file
 from flota.worker.runtime.execution.monitor import Record
 from flota.worker.runtime.filesystem import mounts
@@ -47,7 +49,7 @@ async def merge_into(
     volumes: Volumes, directory: Path, name: str, labels: Mapping[str, str] | None, *, replaces: bool = False
 ) -> None:
     """Move a directory's files into a volume, and delete the directory. Raises ContainerError, OSError."""
-    await volumes.create(name, Driver(), labels or {})
+    await volumes.create(name, Driver(), {} if labels is None else {**labels, DELETED_VERSIONS: "0"})
     async with volumes.lock(name):
         conflict = await in_thread(_conflict, volumes, name, replaces=replaces or labels is None)
         await in_thread(_merge, directory, volumes.mountpoint(name), conflict)
@@ -64,10 +66,11 @@ def _set_apart(mount: Mount, number: int, paths: ContainerPaths) -> None:
     """Take the written files out of the container's layer. That is a rename, which also works on a full disk."""
     own = paths.state / "images" / str(number)
     for place in (*matching(own.parent, f"{number}-*"), own):
-        if is_dir(place / "upper") and _drop_unwritten(place / "upper", creation := _creation(place, paths)):
+        upper, original = place / "upper", original_of(paths, number)
+        if is_dir(upper) and _drop_unwritten(upper, creation := _creation(place, paths), original):
             # The copies of steps sort first, so that none of their files replaces one of the program.
             order = creation.start if place == own else f"0{creation.start}"
-            _mounted_part(place / "upper", mount).rename(paths.state / f"{UNSAVED}{number}-{order}")
+            _mounted_part(upper, mount).rename(paths.state / f"{UNSAVED}{number}-{order}")
 
 
 def _merge(directory: Path, data: Path, conflict: Conflict) -> None:
@@ -90,7 +93,7 @@ def _creation(place: Path, paths: ContainerPaths) -> range:
     return range((place / "base").stat().st_mtime_ns, end + 1)
 
 
-def _drop_unwritten(upper: Path, creation: range) -> bool:
+def _drop_unwritten(upper: Path, creation: range, original: Path) -> bool:
     """Delete whiteouts, mount points, the files that `give_files` has copied, and those with only new attributes.
 
     Return whether more is left than empty files and Python's cache.
@@ -105,7 +108,7 @@ def _drop_unwritten(upper: Path, creation: range) -> bool:
                 elif (
                     stat.S_IFMT(status.st_mode) not in (stat.S_IFREG, stat.S_IFLNK)
                     or status.st_ctime_ns in creation
-                    or "trusted.overlay.metacopy" in os.listxattr(entry.path, follow_symlinks=False)
+                    or is_unchanged(upper, entry.path, status, original)
                 ):
                     os.unlink(entry.path)
                 elif status.st_size and not folder.endswith("/__pycache__"):

@@ -85,7 +85,7 @@ class ImageVolumes:
     kept: dict[str, KeptPath] = field(default_factory=dict)
     # The paths that are a part of the mount above them.
     merged: set[str] = field(default_factory=set)
-    # The paths whose volume has a list of the image's files, or gets one before the start.
+    # The paths whose volume has a list in the older form, or gets one before the start (kept_files/older_lists.py).
     listed: set[str] = field(default_factory=set)
 
 

@@ -16,10 +16,22 @@ from flota.specs.volumes import kept_paths
 from flota.specs.volumes.implicit import labels_for, service_of_implicit
 from flota.specs.volumes.volume_labels import DATA_FOLDER
 from flota.v1.types_pb2 import KeptPath, Mount
-from flota.worker.kept_files import carry_over, choice, merged_volumes, own_copies, refreshing, seeds
-from flota.worker.kept_files.listing import Kind, Version, has_listing, read_listing
+from flota.worker.kept_files import (
+    carry_over,
+    choice,
+    dated_layers,
+    list_files,
+    merged_volumes,
+    new_mounts,
+    older_lists,
+    own_copies,
+    refreshing,
+    seeds,
+)
+from flota.worker.kept_files.list_files import has_listing, has_older_list, read_listing
+from flota.worker.kept_files.listing import Kind, Version
 from flota.worker.kept_files.places import Places, holds_files
-from flota.worker.kept_files.refresh import Mode
+from flota.worker.kept_files.refresh import Mode, Order
 from flota.worker.runtime.configuration import mount_config
 from flota.worker.runtime.configuration.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, Container
@@ -29,7 +41,6 @@ from flota.worker.runtime.filesystem.rootfs import ContainerPaths
 from flota.worker.runtime.security.user_namespace import UserNamespace
 from flota.worker.runtime.security.users import Account
 from flota.worker.volumes import driver_mounts
-from flota.worker.volumes.copy_up import LIST_FOLDER
 from flota.worker.volumes.filling import copy_up
 from flota.worker.volumes.project_folders import ProjectFolders
 from flota.worker.volumes.store import Volumes
@@ -70,7 +81,8 @@ class ContainerMounts:
         for number, path in enumerate(dict.fromkeys((*container.image.volumes, *plan.kept)), len(result)):
             if path not in taken:
                 result.append(await self._image_volume(path, number, await self._seed_beneath(path)))
-        return [*result, *(_cover_of_list(path, self.account) for path in sorted(plan.listed))]
+        covers = (older_lists.cover(path, self.account.uid, self.account.gid) for path in sorted(plan.listed))
+        return [*result, *map(mount_config.tmpfs, covers)]
 
     @property
     def _places(self) -> Places:
@@ -89,7 +101,12 @@ class ContainerMounts:
         return self._places.data(former)
 
     async def _is_receiving(self, mount: Mount) -> bool:
-        return (former := self._former_data(mount)) is not None and await in_thread(holds_files, former)
+        """Whether the mount's volume gets a former task's files, in place of those of the image."""
+        if (former := self._former_data(mount)) is not None:
+            return await in_thread(holds_files, former)
+        above = self.container.image_volumes.kept.values()
+        hidden = (new_mounts.hidden_folder(self.volumes, kept, mount) for kept in above)
+        return bool(above) and await in_thread(any, hidden)
 
     async def _seed_beneath(self, path: str) -> seeds.Seed | None:
         container, kept = self.container, self._kept(path)
@@ -106,6 +123,8 @@ class ContainerMounts:
         container, task, name = self.container, self.container.task, self._kept(path).volume
         mount = Mount(type=Mount.TYPE_VOLUME, target=path, source=name, volume_labels=labels_for(task, path))
         is_new = bool(name) and await in_thread(self.volumes.get, name) is None
+        # What a task has deleted stays deleted, also if that was everything.
+        mount.volume_nocopy = bool(name) and await in_thread(has_listing, self.volumes.mountpoint(name))
         content, version = rootfs_paths.resolve(self.paths.rootfs, path), Version(Kind.IMAGE_FILES, container.image_id)
         if seed is not None:
             content, version = Path(seed.content), Version(seed.kind, seed.digest)
@@ -114,11 +133,13 @@ class ContainerMounts:
         if name and task.inherited_volumes.makes_volumes and not (container.again or container.volumes_from or part):
             is_other_version = (await in_thread(read_listing, data)).version.id != version.id
             has_files = seed is not None or await in_thread(holds_files, content)
-            if has_files and version.kind is not Kind.SHIPPED_FILE:
+            is_final = self.volumes.has_lists_outside
+            if has_files and not (is_final or mount.volume_nocopy) and version.kind is not Kind.SHIPPED_FILE:
                 container.image_volumes.listed.add(path)
             if is_other_version and has_files and not await self._is_receiving(mount):
+                order = Order(Mode.NOTE if is_new else Mode.ADD_PROGRAMS, version, is_final)
                 async with self.volumes.lock(name):
-                    await refreshing.run(Mode.NOTE if is_new else Mode.ADD_PROGRAMS, content, data, version, self.users)
+                    await refreshing.run(order, content, data, self.users)
         mount.volume_subpath = seeds.file_name(mount) if version.kind is Kind.SHIPPED_FILE else part
         return await self._mount_data(mount, number, data)
 
@@ -132,6 +153,15 @@ class ContainerMounts:
             writer = on_host(self.account, self.users)
             ProjectFolders(self.volumes.directory).give(mount.source, writer.uid, writer.gid)
         return mount_config.bind(engine_socket.redirected(mount, self.docker_socket))
+
+    async def _with_new_times(self, mount: Mount, layers: tuple[str, ...], place: Path) -> tuple[str, ...]:
+        """Return the layers to mount. The files in an existing implicit volume get their times from its refresh."""
+        name = self._kept(mount.target).volume
+        if len(layers) != 1 or (name and await in_thread(self.volumes.get, name) is not None):
+            return layers
+        layer = self.mounter.layers / layers[0]
+        dated = await dated_layers.provide(self.volumes, self.container.task, mount, layer, place)
+        return layers if dated is None else (str(dated),)
 
     async def _image(self, mount: Mount, number: int) -> HostMount:
         """Mount an image straight from its layers, so that only changed files take further space."""
@@ -152,13 +182,18 @@ class ContainerMounts:
                 return mount_config.directory(mount, str(shared), read_only=False)
             # Two users could not write to each other's files. The step's copy is saved too (written_copies.py).
             own = paths.state.with_name(container.volumes_from) / "images" / f"{number}-{secrets.token_hex(4)}"
+        shown = await self._with_new_times(mount, layers, place)
+        if writes and not is_seed:
+            await self.mounter.call(own_copies.mount_original, self.mounter, paths, number, shown)
+        if users is not None:
+            shown = tuple(str(users.inside(Path(layer))) for layer in shown)
         if writes:
-            await self.mounter.call(own_copies.mount_writable, self.mounter, whole, layers, own, users, container.again)
+            await self.mounter.call(own_copies.mount_writable, self.mounter, whole, shown, own, users, container.again)
         else:
             await self.mounter.call(
                 project_mounts.make_mount_points, empty, mount, container.task.spec.container.mounts
             )
-            await self.mounter.call(self.mounter.lowers, whole, empty, layers, users.inside if users else None)
+            await self.mounter.call(self.mounter.lowers, whole, empty, shown, users.inside if users else None)
         part = place / "part" if mount.image_subpath else whole
         if mount.image_subpath:
             try:
@@ -177,9 +212,15 @@ class ContainerMounts:
         await in_thread(seeds.write_seed, place, seed)
         return await self._image_volume(path, number, seed)
 
-    def _gets_list(self, mount: Mount, data: Path) -> bool:
-        """Whether the volume has a list of the image's files, or is about to receive one with the former files."""
-        return has_listing(data) or ((former := self._former_data(mount)) is not None and has_listing(former))
+    async def _cover_older_list(self, mount: Mount, data: Path) -> None:
+        """Hide a list in the older form that the volume has, or is about to receive with the former files."""
+        former = self._former_data(mount)
+        for place in (data,) if former is None else (data, former):
+            if self.volumes.has_lists_outside and await network_shares.call(place, partial(has_older_list, place)):
+                async with self.volumes.lock(place.parent.name):
+                    await network_shares.call(place, partial(list_files.convert, place))
+            if await network_shares.call(place, partial(has_older_list, place)):
+                self.container.image_volumes.listed.add(mount_config.target(mount.target))
 
     async def _volume(self, mount: Mount, number: int) -> HostMount:
         content = rootfs_paths.resolve(self.paths.rootfs, mount_config.target(mount.target))
@@ -197,7 +238,6 @@ class ContainerMounts:
         container, paths, users, kept = self.container, self.paths, self.users, self._kept(mount.target)
         if mount.source:
             if await self._is_receiving(mount):
-                # The volume gets the files of the VOLUME's former directory, not those of the image.
                 mount = copy.deepcopy(mount)
                 mount.volume_nocopy = True
             data = await self.volumes.use(
@@ -225,8 +265,8 @@ class ContainerMounts:
         return data
 
     async def _mount_data(self, mount: Mount, number: int, data: Path) -> HostMount:
-        if not mount.volume_subpath and await network_shares.call(data, partial(self._gets_list, mount, data)):
-            self.container.image_volumes.listed.add(mount_config.target(mount.target))
+        if not mount.volume_subpath:
+            await self._cover_older_list(mount, data)
         if self.users is not None:
             data = self.users.inside(data)
         if not mount.volume_subpath:
@@ -239,13 +279,6 @@ class ContainerMounts:
                 f"invalid volume-subpath {mount.volume_subpath!r} of volume {mount.source}: {error.strerror}"
             ) from None
         return mount_config.directory(mount, str(part))
-
-
-def _cover_of_list(path: str, account: Account) -> HostMount:
-    """Hide the list of the image's files, so that no program serves it, copies it to another volume, or changes it."""
-    cover = Mount(target=f"{path}/{LIST_FOLDER}", tmpfs_mode=0o755, tmpfs_size_bytes=4096)
-    cover.tmpfs_options.extend([f"uid={account.uid}", f"gid={account.gid}"])
-    return mount_config.tmpfs(cover)
 
 
 def on_host(account: Account, users: UserNamespace | None) -> Account:

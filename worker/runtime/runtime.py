@@ -41,6 +41,7 @@ from flota.worker.kept_files.carry_over import CarryOver
 from flota.worker.kept_files.implicit_volumes import ImplicitVolumes
 from flota.worker.kept_files.node_files import KeptFiles
 from flota.worker.kept_files.saving import Saving
+from flota.worker.kept_files.upkeep import Upkeep
 from flota.worker.logs.rotation import Rotation, Rule
 from flota.worker.logs.shipping.shipper import Shipper
 from flota.worker.runtime import machine
@@ -130,6 +131,7 @@ class Runtime:
         implicit = ImplicitVolumes(self._directories, self.volumes, lambda: self._maker.users)
         carrying = CarryOver(self._directories, self.volumes, implicit, lambda: self._mounter)
         self.kept_files = KeptFiles(implicit, carrying, Saving(self._directories, self.volumes))
+        self.upkeep = Upkeep(self.volumes, self._directories.bundles)
 
     async def start(self) -> None:
         """Check and prepare the machine. Raises RuntimeUnavailable."""

@@ -1,6 +1,6 @@
 """Copies an image's directory into a new volume. It is a separate program that chroots into the volume.
 
-    python -m flota.worker.volumes.copy_up [--merge] [--keep-owners] CONTENT TOKEN VOLUME [USER-NAMESPACE]
+    python -m flota.worker.volumes.copy_up [--merge] CONTENT TOKEN VOLUME [USER-NAMESPACE]
 
 Owners, modes, extended attributes, times, hard links and holes are kept. Other containers may already use the volume.
 Their symlinks cannot escape the chroot, and their files are not overwritten.
@@ -9,8 +9,6 @@ The copy is made in a temporary directory inside the volume, which is renamed wh
 moved to the volume's root. Both names of that directory contain TOKEN, and nothing outside it is ever deleted.
 
 With --merge, the volume need not be empty: a container that has yet to start has made its mount points there.
-With --keep-owners too, no directory is reset to the owner root or, with the same owner, to the mode 0755. Those are the
-defaults of an image, which an entrypoint may have changed once.
 """
 
 import errno
@@ -30,7 +28,7 @@ _CHUNK = 1 << 20
 _NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _PREFIX = ".flota-fill-"
-# Has the list of the image's files in a volume (refresh.py). A container sees an empty directory in its place.
+# Where release 0.12.0 has the list of the image's files (kept_files/older_lists.py).
 LIST_FOLDER = ".flota-files"
 
 
@@ -47,7 +45,7 @@ def _is_mount_point(entry: os.DirEntry[str]) -> bool:
     return entry.name == LIST_FOLDER and entry.is_dir(follow_symlinks=False) and not os.listdir(entry)
 
 
-def fill(content: int, token: str, *, merges: bool = False, keeps_owners: bool = False) -> None:
+def fill(content: int, token: str, *, merges: bool = False) -> None:
     """Fill the root directory if it is empty, or finish the attempt with the same token. Raises OSError."""
     partial, whole = f"/{_PREFIX}{token}.partial", f"/{_PREFIX}{token}"
     if _exists(partial):
@@ -62,13 +60,13 @@ def fill(content: int, token: str, *, merges: bool = False, keeps_owners: bool =
             os.chdir("/")
             if not merges and has_data("/"):
                 return
-            _give_attributes(content, "/", keeps_owners)
+            copy_attributes(content, "/")
             os.rename(partial, whole)
         finally:
             shutil.rmtree(partial, ignore_errors=True)
     for name in os.listdir(whole):
         if merges:
-            _merge(f"{whole}/{name}", f"/{name}", keeps_owners)
+            _merge(f"{whole}/{name}", f"/{name}")
         else:
             _move(f"{whole}/{name}", f"/{name}")
     shutil.rmtree(whole)
@@ -96,25 +94,15 @@ def _move(source: str, target: str) -> None:
             os.rename(source, target)
 
 
-def _give_attributes(original: int, directory: int | str, keeps_owners: bool) -> None:
-    wanted, owner = os.stat(original), os.stat(directory).st_uid
-    if not keeps_owners or wanted.st_uid not in (0, owner):
-        copy_attributes(original, directory)
-    elif stat.S_IMODE(wanted.st_mode) != 0o755:
-        # The image may let its user write through the group or the mode.
-        copy_attributes(original, directory)
-        os.chown(directory, owner, -1)
-
-
-def _merge(source: str, target: str, keeps_owners: bool) -> None:
+def _merge(source: str, target: str) -> None:
     """Like `_move`, but fill a directory that exists. Replacing it would detach the mounts on it and below it."""
     if not (_exists(target) and all(stat.S_ISDIR(os.lstat(path).st_mode) for path in (source, target))):
         _move(source, target)
         return
     for name in os.listdir(source):
-        _merge(f"{source}/{name}", f"{target}/{name}", keeps_owners)
+        _merge(f"{source}/{name}", f"{target}/{name}")
     with Closing(os.open(source, _DIRECTORY)) as original, Closing(os.open(target, _DIRECTORY)) as directory:
-        _give_attributes(original, directory, keeps_owners)
+        copy_attributes(original, directory)
 
 
 def _copy_tree(content: int) -> None:
@@ -190,13 +178,13 @@ def _copy_part(source: int, target: int, offset: int, size: int) -> None:
 
 
 if __name__ == "__main__":
-    flags = {"--merge", "--keep-owners"} & set(sys.argv[1:3])
-    arguments = sys.argv[1 + len(flags) :]
+    is_merge = sys.argv[1] == "--merge"
+    arguments = sys.argv[1 + is_merge :]
     try:
         opened = os.open(arguments[0], _DIRECTORY)
         os.umask(0)
         enter(*arguments[2:])
-        fill(opened, arguments[1], merges="--merge" in flags, keeps_owners="--keep-owners" in flags)
+        fill(opened, arguments[1], merges=is_merge)
     except OSError as failure:
         print(failure, file=sys.stderr)
         sys.exit(1)

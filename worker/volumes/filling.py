@@ -21,20 +21,17 @@ _MARKER = "filling"
 _COPY_LIMIT = 3600.0
 
 
-async def copy_up(
-    content: Path, data: Path, users: UserNamespace | None = None, *, merges: bool = False, keeps_owners: bool = False
-) -> None:
+async def copy_up(content: Path, data: Path, users: UserNamespace | None = None, *, merges: bool = False) -> None:
     """Copy an image's directory, with all attributes, into an empty one. Raises ContainerError, OSError.
 
     `users` is the container's user namespace. An interrupted copy is completed, unless other files have appeared.
-    With `merges`, the directory may have entries, which stay. For `keeps_owners`, see copy_up.py.
+    With `merges`, the directory may have entries, which stay.
     """
     marker = data.parent / _MARKER
     token = await network_shares.call(data, partial(_begin_filling, content, data, marker, merges))
     if not token:
         return
-    flags = ["--merge"] * merges + ["--keep-owners"] * keeps_owners
-    command = [sys.executable, "-P", "-m", _COPY_UP, *flags, str(content), token, str(data)]
+    command = [sys.executable, "-P", "-m", _COPY_UP, *["--merge"] * merges, str(content), token, str(data)]
     if users is not None and (seen := users.inside(data)) != data:
         command[-1:] = [str(seen), str(users.path)]
     try:

@@ -2,6 +2,7 @@
 
     STATE/volumes/NAME/volume.json   labels, driver options, creation time, history (histories.py)
                       /_data         the data that containers see; with driver options, the mount point
+                      /_data@list    the files that an image or a commit has put there (kept_files/list_files.py)
                       /storage.json  identifies the storage at _data (storage_markers.py)
                       /users/ID      an empty file for each container that uses the volume
                       /filling       the token of an unfinished copy of an image's content (copy_up.py)
@@ -73,6 +74,8 @@ class Volumes:
         self.changed: Callable[[], None] = lambda: None
         self.service_users: Callable[[list[str]], Awaitable[ServiceUsers]] = no_services
         self.kept_by_managers: pruning.AskManagers = pruning.no_managers
+        # See SessionMessage.
+        self.has_lists_outside = False
         # Copies that a transfer writes to.
         self.receiving: set[str] = set()
         self.directory = directory

@@ -29,6 +29,11 @@ def files_repository(stack: str) -> str:
     return f"{namespace_of(stack)}project/files"
 
 
+def is_shipped_image(reference: str) -> bool:
+    """Whether the reference names the project files of any stack."""
+    return is_built_name(reference) and "/project/files:" in reference
+
+
 def is_built_name(reference: str) -> bool:
     """Whether the reference is in the image namespace of any stack, which no registry serves."""
     return reference.startswith(f"{_HOST}/")

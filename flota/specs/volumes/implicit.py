@@ -13,7 +13,7 @@ from flota.specs.access.ownership import STACK
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.volumes.copies import is_copied, is_leased
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import Mount, OnLoss
 
 # The label of an implicit volume. Its value is the path in the container.
@@ -37,6 +37,11 @@ def service_of_implicit(name: str) -> str:
 def labels_for(task: Task, path: str) -> dict[str, str]:
     stack = task.service_annotations.labels.get(STACK)
     return {IMPLICIT: path} | ({STACK: stack} if stack else {})
+
+
+def secrets_digest(task: TaskSpec) -> str:
+    """Return a digest of the task's secrets. A secret's id changes with its value."""
+    return hashlib.sha256(" ".join(sorted(one.secret_id for one in task.container.secrets)).encode()).hexdigest()[:32]
 
 
 def are_caches(spec: ServiceSpec) -> bool:

@@ -16,6 +16,14 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
 
 READ_ONLY = "add `:ro` and a tmpfs at the folder that it writes to"
+WRITE_A_COPY = "if its entrypoint fills a variable into such a file, let it write a copy instead"
+_PLACEHOLDERS = frozenset({".ds_store", ".empty", ".git-keep", ".gitignore", ".gitkeep", ".keep", ".placeholder"})
+_NOTES = frozenset({"readme", "readme.md", "readme.txt"})
+
+
+def is_placeholder(name: str, *, is_written: bool) -> bool:
+    """Whether a file exists only to keep its folder in git. A README counts if a service writes to the folder."""
+    return name.lower() in _PLACEHOLDERS or (is_written and name.lower() in _NOTES)
 
 
 def may_offer_cache(spec: ServiceSpec) -> bool:

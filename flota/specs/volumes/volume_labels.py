@@ -18,6 +18,8 @@ SAVED_PATH = "flota.saved.path"
 SAVED_RUN_TIME = "flota.saved.run-time"
 # Marks a NAME.replaced-TIME volume that has only the files which the image's have replaced, not all data of NAME.
 SINGLE_FILES = "flota.replaced.single-files"
+# Marks a volume whose older versions of files give way on a full disk. Its value is the number of those that have.
+DELETED_VERSIONS = "flota.saved.deleted-versions"
 
 
 def external_volumes(spec: ServiceSpec) -> set[str]:

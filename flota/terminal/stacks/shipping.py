@@ -11,8 +11,9 @@ import grpc
 from flota.client.stacks.inventory import services_of
 from flota.specs.access.ownership import STACK
 from flota.specs.services.task_images import images_of
+from flota.specs.volumes.shipped_files import is_placeholder
 from flota.stacks.orphaned_data import deployed_storage, how_to_fill
-from flota.stacks.project_files import entries, has_content, is_placeholder
+from flota.stacks.project_files import entries, has_content
 from flota.terminal.failures import CommandFailed
 from flota.terminal.output.screen import echo
 from flota.v1.control_pb2 import ListNodesRequest, ListServicesRequest

@@ -14,6 +14,7 @@ from flota.specs.rollout.updates import has_failed as has_failed
 from flota.specs.rollout.updates import is_paused as is_paused
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.rollout.updates import is_under_way as is_under_way
+from flota.specs.volumes.shipped_times import note_shipped_times
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.types_pb2 import RolloutCause, UpdateStatus
@@ -104,6 +105,7 @@ def failed(
         changed = _in_state(service, UpdateStatus.STATE_ROLLBACK_STARTED, f"update rolled back {because}", now)
         changed.update_status.started_at.CopyFrom(timestamp(now))
         changed.spec.CopyFrom(service.previous_spec)
+        note_shipped_times(changed, service.spec, now)
         # The previous spec may be from a time when the service was stopped.
         changed.spec.stopped = service.spec.stopped
         if remark := keep_choice_after_failure(changed.spec, service.spec, replicas):

@@ -47,6 +47,7 @@ def version_for(service: Service, task: Task, tables: ReadTables) -> Service:
         return service
     former = Service(id=service.id, spec=service.spec, spec_version=task.spec_version, image_limits=task.image_limits)
     former.spec.task.CopyFrom(task.spec)
+    former.shipped_times.extend(task.shipped_times)
     if task.endpoint.spec != service.spec.endpoint:
         # The old task spec with the new ports matches neither version, so a rollback must replace it too.
         former.ClearField("spec_version")

@@ -50,6 +50,7 @@ def as_job(service: Service) -> Service:
         spec=status.active_spec if changed else service.spec,
         spec_version=status.active_spec_version if changed else service.spec_version,
         job_status=service.job_status,
+        shipped_times=service.shipped_times,
     )
     job.schedule_status.SetInParent()
     spec = job.spec

@@ -46,8 +46,10 @@ from flota.specs.services.service_tasks import (
 from flota.specs.services.task_images import images_of, only_copy_warnings
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
+from flota.specs.volumes import kept_paths
 from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.writers import is_global, is_only_writer
+from flota.specs.volumes.written_folders import folder_remedies, listed, written_folders
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.types_pb2 import NodeState, RestartPolicy, TaskState
@@ -331,17 +333,24 @@ def crashing(view: View, service: Service) -> Findings:
         text = f"tasks of service {name} keep running out of memory"
     else:
         text, why = f"tasks of service {name} keep crashing", quoting_task(reason(last), last)
-        fix = offer(f"flota logs {shell_words(name)}") + _volume_repair(view, service, last) + _volume_renewal(service)
+        fix = (
+            offer(f"flota logs {shell_words(name)}")
+            + _volume_repair(view, service, last)
+            + _volume_renewal(service, last)
+        )
     yield CRASHING.problem(service, text, fix, reason=why, cause=failed_update_id(view, service))
 
 
-def _volume_renewal(service: Service) -> str:
+def _volume_renewal(service: Service, crashed: Task) -> str:
     """Return the end of a remedy for a program that a stale file in its implicit volume may keep from starting."""
     if not service.implicit_volumes:
         return ""
     command = offer(f"flota service update --renew-anon-volumes {shell_words(service.spec.annotations.name)}")
     paths = ", ".join(sorted(service.implicit_volumes))
-    return f"; to start without the files in {paths}, which will be missing: {command}"
+    reports = kept_paths.reported(crashed.status.container).values()
+    folders = written_folders(reports, service.spec.task.container.mounts)
+    found = f"; each task finds the earlier files in {listed(folders)}: {folder_remedies(folders)}" if folders else ""
+    return f"{found}; to start without the files in {paths}, which will be missing: {command}"
 
 
 def _volume_repair(view: View, service: Service, crashed: Task) -> str:

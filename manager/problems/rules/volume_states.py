@@ -25,7 +25,7 @@ from flota.specs.messages.command_lines import shell_words
 from flota.specs.nodes.node_names import node_name
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.kept_names import is_diverged, original_of, service_of_saved
-from flota.specs.volumes.volume_labels import SAVED_PATH, SINGLE_FILES
+from flota.specs.volumes.volume_labels import DELETED_VERSIONS, SAVED_PATH, SINGLE_FILES
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.types_pb2 import Volume
 
@@ -50,7 +50,8 @@ STATE_KEPT = Code(
     ADVICE,
     meaning="A failover, a restore, a failed write or your choice has left earlier data of a volume on a node, under "
     "another name. This *kept state* may have writes that the volume lacks. [Saved "
-    "volumes](storage.md#tasks-side-by-side) are listed too.",
+    "volumes](storage.md#tasks-side-by-side) are listed too, with the number of older "
+    "versions that a full disk has cost them.",
     remedy="Save what you need from it, and then run `flota volume rm --node NODE NAME`. If "
     "[`volume-write-failed`](#volume-write-failed) is listed, end that problem first.",
 )
@@ -118,7 +119,7 @@ def kept_states(view: View, node: Node) -> Findings:
         if is_kept(volume, node, view.store):
             size = node.kept_volume_bytes.get(volume.name)
             space = "" if size is None else f" takes {format_size(size)}, and"
-            text = f"volume {volume.name} on {node_name(node)}{space} {_content(view, volume)}"
+            text = f"volume {volume.name} on {node_name(node)}{space} {_content(view, volume)}{_older_versions(volume)}"
             fix = (
                 "save what you need from it; then delete it: "
                 f"flota volume rm --node {shell_words(node_name(node), volume.name)}"
@@ -126,6 +127,14 @@ def kept_states(view: View, node: Node) -> Findings:
             if is_needed_to_settle(view, volume):
                 fix = f"keep it until the problem {WRITE_FAILED.name} is settled: it may be the only intact state"
             yield STATE_KEPT.problem(node, text, fix, part=volume.name)
+
+
+def _older_versions(kept: Volume) -> str:
+    if DELETED_VERSIONS not in kept.labels:
+        return ""
+    if (count := kept.labels[DELETED_VERSIONS]) == "0":
+        return "; if the disk runs full, older versions of its files (NAME.~1~) are deleted"
+    return f"; the disk has run full, so older versions of its files were deleted ({count} so far)"
 
 
 def _content(view: View, kept: Volume) -> str:

@@ -101,6 +101,7 @@ class SessionMessage(_message.Message):
     LOG_SPACE_FIELD_NUMBER: _builtins.int
     LEADER_ID_FIELD_NUMBER: _builtins.int
     FIREWALL_EXEMPTIONS_FIELD_NUMBER: _builtins.int
+    HAS_LISTS_OUTSIDE_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     root_ca: _builtins.bytes
     """PEM of the root(s) to trust."""
@@ -124,6 +125,8 @@ class SessionMessage(_message.Message):
     """As in ClusterSpec."""
     leader_id: _builtins.str
     """The leader's node ID."""
+    has_lists_outside: _builtins.bool
+    """The upgrade is final, and no node has 0.12.0, so the lists of implicit volumes are kept outside them."""
     @_builtins.property
     def node(self) -> _objects_pb2.Node:
         """The worker's own node object, with its desired role and availability."""
@@ -184,10 +187,11 @@ class SessionMessage(_message.Message):
         log_space: _builtins.int | None = ...,
         leader_id: _builtins.str = ...,
         firewall_exemptions: _objects_pb2.FirewallExemptions | None = ...,
+        has_lists_outside: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "firewall_exemptions", b"firewall_exemptions", "local_subnets", b"local_subnets", "log_retention", b"log_retention", "log_space", b"log_space", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "clone_reason", b"clone_reason", "firewall_exemptions", b"firewall_exemptions", "floating_addresses", b"floating_addresses", "insecure_registries", b"insecure_registries", "leader_id", b"leader_id", "local_subnets", b"local_subnets", "log_retention", b"log_retention", "log_space", b"log_space", "managers", b"managers", "namesakes", b"namesakes", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "clone_reason", b"clone_reason", "firewall_exemptions", b"firewall_exemptions", "floating_addresses", b"floating_addresses", "has_lists_outside", b"has_lists_outside", "insecure_registries", b"insecure_registries", "leader_id", b"leader_id", "local_subnets", b"local_subnets", "log_retention", b"log_retention", "log_space", b"log_space", "managers", b"managers", "namesakes", b"namesakes", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__log_space: _TypeAlias = _typing.Literal["log_space"]  # noqa: Y015
     _WhichOneofArgType__log_space: _TypeAlias = _typing.Literal["_log_space", b"_log_space"]  # noqa: Y015

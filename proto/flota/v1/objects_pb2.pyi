@@ -1521,6 +1521,7 @@ class Service(_message.Message):
     VOLUME_RENEWALS_FIELD_NUMBER: _builtins.int
     PREVIOUS_VOLUMES_FIELD_NUMBER: _builtins.int
     GIVEN_UP_VOLUMES_FIELD_NUMBER: _builtins.int
+    SHIPPED_TIMES_FIELD_NUMBER: _builtins.int
     TEMPLATE_LIMITS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     waits_for: _builtins.str
@@ -1687,6 +1688,10 @@ class Service(_message.Message):
         """By path: the former `implicit_volumes` that `:ro`, a tmpfs or an unnamed volume has replaced. A rollback returns to them."""
 
     @_builtins.property
+    def shipped_times(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShippedTime]:
+        """For the shipped paths whose files a change has brought."""
+
+    @_builtins.property
     def template_limits(self) -> Global___TemplateLimits:
         """Unset if a release before 0.11.0 stored the spec. Read it with `template_limits` (task_templates.py)."""
 
@@ -1740,11 +1745,12 @@ class Service(_message.Message):
         volume_renewals: _builtins.int = ...,
         previous_volumes: Global___PreviousVolumes | None = ...,
         given_up_volumes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        shipped_times: _abc.Iterable[Global___ShippedTime] | None = ...,
         template_limits: Global___TemplateLimits | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_volumes", b"previous_volumes", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "release_without_volumes", b"release_without_volumes", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "template_limits", b"template_limits", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "given_up_volumes", b"given_up_volumes", "id", b"id", "image_limits", b"image_limits", "implicit_volumes", b"implicit_volumes", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "previous_volumes", b"previous_volumes", "rebalance_asked", b"rebalance_asked", "recovered_slots", b"recovered_slots", "recovery_hold", b"recovery_hold", "release_without_volumes", b"release_without_volumes", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "restored", b"restored", "scale", b"scale", "scaled_from", b"scaled_from", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "template_limits", b"template_limits", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "volume_renewals", b"volume_renewals", "waits_for", b"waits_for", "went_back", b"went_back", "written_by_operator", b"written_by_operator"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "given_up_volumes", b"given_up_volumes", "id", b"id", "image_limits", b"image_limits", "implicit_volumes", b"implicit_volumes", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "previous_volumes", b"previous_volumes", "rebalance_asked", b"rebalance_asked", "recovered_slots", b"recovered_slots", "recovery_hold", b"recovery_hold", "release_without_volumes", b"release_without_volumes", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "restored", b"restored", "scale", b"scale", "scaled_from", b"scaled_from", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "shipped_times", b"shipped_times", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "template_limits", b"template_limits", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "volume_renewals", b"volume_renewals", "waits_for", b"waits_for", "went_back", b"went_back", "written_by_operator", b"written_by_operator"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1854,6 +1860,8 @@ class InheritedVolumes(_message.Message):
     MAKES_VOLUMES_FIELD_NUMBER: _builtins.int
     RENEWALS_FIELD_NUMBER: _builtins.int
     KEEPS_SHIPPED_FILES_FIELD_NUMBER: _builtins.int
+    FORMER_IMAGE_ID_FIELD_NUMBER: _builtins.int
+    FORMER_SECRETS_DIGEST_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node that the task prefers, as it has the directories."""
     image_id: _builtins.str
@@ -1868,6 +1876,10 @@ class InheritedVolumes(_message.Message):
     """Service.volume_renewals when the task was created."""
     keeps_shipped_files: _builtins.bool
     """The node also makes implicit volumes for the task's writable image mounts, as no other task runs beside it."""
+    former_image_id: _builtins.str
+    """Like `image_id`, but also for a restart and a rollback."""
+    former_secrets_digest: _builtins.str
+    """A digest of the ids of that task's secrets, for a list in the form of 0.12.0, which lacks one."""
     @_builtins.property
     def directories(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """That task's kept paths, without the disposable ones. Read them with specs/volumes/kept_paths.py."""
@@ -1886,14 +1898,51 @@ class InheritedVolumes(_message.Message):
         makes_volumes: _builtins.bool = ...,
         renewals: _builtins.int = ...,
         keeps_shipped_files: _builtins.bool = ...,
+        former_image_id: _builtins.str = ...,
+        former_secrets_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directories", b"directories", "held", b"held", "image_id", b"image_id", "keeps_shipped_files", b"keeps_shipped_files", "makes_volumes", b"makes_volumes", "may_start_empty", b"may_start_empty", "node_id", b"node_id", "renewals", b"renewals", "starts_beside", b"starts_beside"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directories", b"directories", "former_image_id", b"former_image_id", "former_secrets_digest", b"former_secrets_digest", "held", b"held", "image_id", b"image_id", "keeps_shipped_files", b"keeps_shipped_files", "makes_volumes", b"makes_volumes", "may_start_empty", b"may_start_empty", "node_id", b"node_id", "renewals", b"renewals", "starts_beside", b"starts_beside"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InheritedVolumes: _TypeAlias = InheritedVolumes  # noqa: Y015
+
+@_typing.final
+class ShippedTime(_message.Message):
+    """ShippedTime says since when a service has the shipped files at one path."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    NOT_BEFORE_FIELD_NUMBER: _builtins.int
+    target: _builtins.str
+    """Those of the mount."""
+    source: _builtins.str
+    @_builtins.property
+    def since(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def not_before(self) -> _timestamp_pb2.Timestamp:
+        """Files that were shipped before this time are mounted with the time `since`."""
+
+    def __init__(
+        self,
+        *,
+        target: _builtins.str = ...,
+        source: _builtins.str = ...,
+        since: _timestamp_pb2.Timestamp | None = ...,
+        not_before: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["not_before", b"not_before", "since", b"since"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["not_before", b"not_before", "since", b"since", "source", b"source", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShippedTime: _TypeAlias = ShippedTime  # noqa: Y015
 
 @_typing.final
 class SlotAddresses(_message.Message):
@@ -2288,6 +2337,7 @@ class Task(_message.Message):
     BACKUP_SEARCHES_FIELD_NUMBER: _builtins.int
     BIND_SEARCH_FIELD_NUMBER: _builtins.int
     INHERITED_VOLUMES_FIELD_NUMBER: _builtins.int
+    SHIPPED_TIMES_FIELD_NUMBER: _builtins.int
     MERGES_IMAGE_VOLUMES_FIELD_NUMBER: _builtins.int
     SAVED_VOLUMES_FIELD_NUMBER: _builtins.int
     IMPLICIT_MOUNTS_FIELD_NUMBER: _builtins.int
@@ -2559,6 +2609,10 @@ class Task(_message.Message):
         """Set for the task of a service with one replica."""
 
     @_builtins.property
+    def shipped_times(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShippedTime]:
+        """Service.shipped_times when the task was created."""
+
+    @_builtins.property
     def saved_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The paths whose written files no later task takes over. The node moves them to a named volume when the task ends."""
 
@@ -2674,6 +2728,7 @@ class Task(_message.Message):
         backup_searches: _abc.Iterable[Global___BackupSearch] | None = ...,
         bind_search: Global___BindSearch | None = ...,
         inherited_volumes: Global___InheritedVolumes | None = ...,
+        shipped_times: _abc.Iterable[Global___ShippedTime] | None = ...,
         merges_image_volumes: _builtins.bool = ...,
         saved_volumes: _abc.Iterable[_builtins.str] | None = ...,
         implicit_mounts: _abc.Iterable[_types_pb2.Mount] | None = ...,
@@ -2694,7 +2749,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "blocked_by_diagnostic", b"blocked_by_diagnostic", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "inherited_volumes", b"inherited_volumes", "job_iteration", b"job_iteration", "left_image_volumes", b"left_image_volumes", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "recovered_at", b"recovered_at", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_by_diagnostic", b"blocked_by_diagnostic", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "implicit_mounts", b"implicit_mounts", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "inherited_volumes", b"inherited_volumes", "interrupted", b"interrupted", "ipv4_ports", b"ipv4_ports", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "late_ports", b"late_ports", "left_image_volumes", b"left_image_volumes", "left_out_volumes", b"left_out_volumes", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "merges_image_volumes", b"merges_image_volumes", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "obeys_firewall", b"obeys_firewall", "on_trial", b"on_trial", "one_off", b"one_off", "own_version_ports", b"own_version_ports", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "saved_volumes", b"saved_volumes", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_by_diagnostic", b"blocked_by_diagnostic", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "implicit_mounts", b"implicit_mounts", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "inherited_volumes", b"inherited_volumes", "interrupted", b"interrupted", "ipv4_ports", b"ipv4_ports", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "late_ports", b"late_ports", "left_image_volumes", b"left_image_volumes", "left_out_volumes", b"left_out_volumes", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "merges_image_volumes", b"merges_image_volumes", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "obeys_firewall", b"obeys_firewall", "on_trial", b"on_trial", "one_off", b"one_off", "own_version_ports", b"own_version_ports", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "saved_volumes", b"saved_volumes", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "shipped_times", b"shipped_times", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2545,11 +2545,15 @@ class KeptPath(_message.Message):
         STATE_UNWRITTEN: KeptPath._State.ValueType  # 0
         STATE_WRITTEN: KeptPath._State.ValueType  # 1
         """It has content that did not come from the image or the commit."""
+        STATE_EMPTIED: KeptPath._State.ValueType  # 2
+        """It has had such content, as a spool does. It ties its service to the node until an update, but refuses no change."""
 
     class State(_State, metaclass=_StateEnumTypeWrapper): ...
     STATE_UNWRITTEN: KeptPath.State.ValueType  # 0
     STATE_WRITTEN: KeptPath.State.ValueType  # 1
     """It has content that did not come from the image or the commit."""
+    STATE_EMPTIED: KeptPath.State.ValueType  # 2
+    """It has had such content, as a spool does. It ties its service to the node until an update, but refuses no change."""
 
     PATH_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
@@ -2558,6 +2562,8 @@ class KeptPath(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     EDITED_FILES_FIELD_NUMBER: _builtins.int
     REPLACED_VOLUME_FIELD_NUMBER: _builtins.int
+    WRITTEN_FOLDERS_FIELD_NUMBER: _builtins.int
+    HAS_OTHER_WRITES_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """The path in the container."""
     volume: _builtins.str
@@ -2568,9 +2574,15 @@ class KeptPath(_message.Message):
     state: Global___KeptPath.State.ValueType
     replaced_volume: _builtins.str
     """The volume that has the edited files which this task's start has replaced."""
+    has_other_writes: _builtins.bool
+    """Something is written outside those folders."""
     @_builtins.property
     def edited_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The files of the image or the commit that a task has changed. `path` itself stands for unknown ones."""
+
+    @_builtins.property
+    def written_folders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The written folders that have no code, so that a mount can take their place. Like `edited_files`, at most 20."""
 
     def __init__(
         self,
@@ -2582,10 +2594,12 @@ class KeptPath(_message.Message):
         state: Global___KeptPath.State.ValueType = ...,
         edited_files: _abc.Iterable[_builtins.str] | None = ...,
         replaced_volume: _builtins.str = ...,
+        written_folders: _abc.Iterable[_builtins.str] | None = ...,
+        has_other_writes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "place", b"place", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "edited_files", b"edited_files", "kind", b"kind", "path", b"path", "place", b"place", "replaced_volume", b"replaced_volume", "state", b"state", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "edited_files", b"edited_files", "has_other_writes", b"has_other_writes", "kind", b"kind", "path", b"path", "place", b"place", "replaced_volume", b"replaced_volume", "state", b"state", "volume", b"volume", "written_folders", b"written_folders"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_place: _TypeAlias = _typing.Literal["volume", "directory"]  # noqa: Y015
     _WhichOneofArgType_place: _TypeAlias = _typing.Literal["place", b"place"]  # noqa: Y015

@@ -93,9 +93,9 @@ def test_a_single_replica_keeps_its_writes(make_lab, tmp_path: Path) -> None:
     shop.deploy()
     assert shop.run("test -x /app/main; echo new >>/shop.db; cat /shop.db /app/seed") == "2 new 1 row"
     assert shop.files(".replaced-") == {"shop.db": "1 row more"}
-    shop.deploy("V=1", "V=2")
-    assert shop.run("cat /shop.db /app/seed /app/upload") == "2 1 photo"
-    assert len(shop.volumes(".replaced-")) == 3
+    assert "has changed /app/seed" in shop.deploy("V=1", "V=2")
+    assert shop.run("cat /shop.db /app/seed /app/upload") == "2 new 1 row photo"
+    assert len(shop.volumes(".replaced-")) == 1
 
     shop.deploy('user: "1000"', 'user: "1001"')
     shop.run("echo row >>/app/upload; echo row >>/shop.db")
@@ -144,16 +144,14 @@ def test_no_task_sees_the_list_of_shipped_files(make_lab, tmp_path: Path) -> Non
     m1.flota("image", "build", "--network", "none", "-t", "web:1", str(tmp_path))
     shop = Project(m1, tmp_path)
     shop.deploy("busybox:latest", "web:1")
-    # A copy of the list would make the files in /data pass for those of an earlier image.
-    shop.run("cp -r /app/. /data; chmod u+w /app/.flota-files; echo photo >/app/upload; echo row >>/shop.db")
+    shop.run("cp -r /app/. /data; echo photo >/app/upload; echo row >>/shop.db")
     shop.write(**{"app/main": "2"})
     shop.deploy()
-    assert shop.run("cat /data/main /app/main; find /app/.flota-files /data/.flota-files -type f") == "1 2"
+    assert shop.run("cat /data/main /app/main; find /app /data -name '.flota*'") == "1 2"
     shop.text += "volumes: {app: {}}"
     for change in (('"./app:/app"', '"app:/app"'), ("V=1", "V=2")):
         shop.deploy(*change)
-        assert shop.run("cat /app/upload; ls -A /app/.flota-files") == "photo"
-    assert ".flota-files/list" in shop.files("shop_app")
+        assert shop.run("cat /app/upload; find /app -name '.flota*'") == "photo"
 
 
 def test_no_command_job_or_rollback_drops_files(make_lab, tmp_path: Path) -> None:
@@ -236,7 +234,7 @@ def test_a_task_with_its_own_copy_sees_the_writes_of_its_steps(make_lab, tmp_pat
         script = "touch /app/main; test ! -e /app/log; cat /app/built /app/copied /shop.db"
         assert shop.run(script, f"shop_web.{slot}") == "row row 1 row"
     m1.flota("service", "stop", "shop_web")
-    saved = {"built": "row", "copied": "row", "log": "root", "other": "7", "main": "1", "shop.db": "1 row"}
+    saved = {"built": "row", "copied": "row", "log": "root", "other": "7", "shop.db": "1 row"}
     wait_until(lambda: shop.files(".saved-") == saved, "the steps' files", 30)
 
 

@@ -110,9 +110,8 @@ def test_a_new_image_replaces_only_its_own_files(make_lab: Callable[..., Lab], t
     inside("echo again >conf")
     failing = ("--entrypoint", "false", "--env-add", "V=2", "--update-failure-action", "rollback", "shop_web")
     failed = m1.exec(["flota", "service", "update", *failing], check=False)
-    [aside] = set(m1.flota("volume", "ls", "--here", "-q").split()) - {first, replaced}
-    assert f"which are in volume {aside}" in failed.stdout + failed.stderr
-    m1.flota("volume", "rm", aside)
+    assert m1.flota("volume", "ls", "--here", "-q").split() == [first, replaced]
+    assert f"which are in volume {replaced}" in failed.stdout + failed.stderr
     m1.exec(["flota", "service", "update", "--renew-anon-volumes", *failing], check=False)
     assert inside("cat upload") == ["photo"]
 
@@ -181,3 +180,25 @@ def test_rollbacks_and_a_leave_keep_the_files(make_lab: Callable[..., Lab], tmp_
     m1.flota("service", "stop", "db")
     m1.flota("swarm", "leave", "--force")
     assert sorted(saved().values()) == list(kept)
+
+
+def test_another_image_starts_anew_only_in_an_unwritten_volume(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    m1 = make_lab(1, 0).nodes["m1"]
+    for user in (1000, 2000):
+        lines = f"RUN mkdir -m 700 /data && chown {user} /data\nVOLUME /data\nUSER {user}\nCMD sleep 1d"
+        (tmp_path / "Dockerfile").write_text(f"FROM busybox\n{lines}\n")
+        m1.flota("image", "build", "--network", "none", "-t", f"app:{user}", str(tmp_path))
+    quick = ("--stop-grace-period", "0s", "--update-monitor", "100ms", "--rollback-monitor", "100ms")
+    m1.flota("service", "create", *quick, "--name", "app", "app:1000")
+
+    def entries() -> list[str]:
+        script = "ls /data; mkdir -p /data/tmp; touch /data/tmp/lock"
+        return m1.flota("exec", "app", "sh", "-ec", script).split()
+
+    entries()
+    for change, found in ((("restart",), ["tmp"]), (("update", "--image", "app:2000"), []), (("rollback",), [])):
+        m1.flota("service", *change, "app")
+        assert entries() == found
+    m1.flota("exec", "app", "sh", "-c", "echo row >/data/rows")
+    m1.flota("service", "update", "--image", "app:2000", "--user", "0", "app")
+    assert m1.flota("exec", "app", "stat", "-c", "%u", "/data", "/data/tmp/lock").split() == ["1000", "1000"]

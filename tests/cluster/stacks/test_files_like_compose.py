@@ -48,7 +48,7 @@ DIFFERENCES = [
     (OF_IMAGE, ["one /app"], [IMAGE], dict.fromkeys(("code", "edited"), (KEPT, REPLACED))),
     (OF_IMAGE, ["two /app"], [IMAGE], {"code": (KEPT, REPLACED)}),
     (OF_IMAGE, ["one /app", "two /app"], [REMOVAL], {"code": (REPLACED, KEPT)}),
-    ("a variable or secret changes", ["one /app", "one /site"], [VARIABLE], RESTORED),
+    ("a variable or secret changes", ["one /app"], [VARIABLE], RESTORED),
     ("a shipped file changes", ["one /tmpfs"], [FILE], EMPTIED),
     (
         "a task with an unnamed volume or a transient `VOLUME` is replaced",

@@ -52,8 +52,8 @@ class Kernel(with_disks.Kernel):
         if not keep.get("keep_log"):
             shutil.rmtree(self.places.states / container_id, ignore_errors=True)
 
-    def inspect(self, kept):
-        return self._implicit.inspect(kept)
+    def inspect(self, kept, digests):
+        return self._implicit.inspect(kept, digests)
 
     async def carry_over(self, task, kept):
         return await carry_over.as_volume(self._machine.volumes, self.places, task, kept)

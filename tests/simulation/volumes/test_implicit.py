@@ -8,6 +8,7 @@ import pytest
 
 from flota.manager.access.owners import caller_of
 from flota.manager.operations import Operations
+from flota.manager.operations.admission.image_volumes import FilesAtRisk
 from flota.manager.operations.admission.proposal import Intent, Origin
 from flota.manager.operations.services import services
 from flota.specs.rollout.updates import is_rolled_back
@@ -402,3 +403,65 @@ async def test_the_record_outlasts_the_tasks(world):
     await asyncio.sleep(5)
     await world.edit(lambda spec: setattr(spec, "stopped", False))
     assert (world.rows, rows.read_text()) == (rows, "1\n")
+
+
+def second_replica(spec):
+    spec.replicated.replicas = 2
+
+
+async def empty_the_spool(world):
+    await world.write()
+    world.rows.unlink()
+    await asyncio.sleep(15)
+
+
+@story()
+async def test_a_second_replica_is_refused_only_while_a_file_is_there(world):
+    await empty_the_spool(world)
+    await world.write()
+    with pytest.raises(FilesAtRisk):
+        await world.edit(second_replica)
+    await empty_the_spool(world)
+    await world.edit(second_replica)
+    assert len(world.programs(world.db)) == 2
+
+
+@story()
+async def test_an_emptied_volume_waits_for_its_node_until_an_update(world):
+    await empty_the_spool(world)
+    home = world.home
+    for _ in range(2):
+        await home.lose_power()
+        await asyncio.sleep(120)
+        assert not world.programs(world.db)
+        home.boot()
+        await asyncio.sleep(40)
+    await world.edit(new_image)
+    await home.lose_power()
+    await asyncio.sleep(60)
+    assert world.home is not home
+
+
+@pytest.mark.parametrize("is_updated", [False, True])
+@story("source=data,copies=2,every=2s,on-loss=copy,lease=5s")
+async def test_the_copies_of_a_spool_continue(world, is_updated):
+    await world.write("sent")
+    await asyncio.sleep(20)
+    await empty_the_spool(world)
+    if is_updated:
+        await world.edit(new_image)
+    await world.write("waiting")
+    await asyncio.sleep(20)
+    await (home := world.home).lose_power()
+    await asyncio.sleep(60)
+    assert (world.home is not home, world.rows.read_text()) == (True, "waiting")
+
+
+@story()
+async def test_a_spool_that_was_free_for_a_while_moves_with_its_later_files(world):
+    await empty_the_spool(world)
+    await world.drain()
+    await world.edit(new_image)
+    await world.write("waiting")
+    await world.drain()
+    assert world.rows.read_text() == "waiting"

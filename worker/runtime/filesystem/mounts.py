@@ -221,14 +221,14 @@ class Mounter:
     """The mounting thread. `layers` is the parent directory of the layers."""
 
     def __init__(self, layers: Path) -> None:
-        self._layers = layers
+        self.layers = layers
         self._thread = Threads("mounter", begin=self._own_directory)
         self._volatile = True
 
     def _own_directory(self) -> None:
         os.unshare(os.CLONE_FS)
-        self._layers.mkdir(parents=True, exist_ok=True)
-        os.chdir(self._layers)
+        self.layers.mkdir(parents=True, exist_ok=True)
+        os.chdir(self.layers)
 
     async def call[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `function` on the thread, one at a time."""
@@ -246,7 +246,7 @@ class Mounter:
         seen: Callable[[Path], Path] | None = None,
         self_contained: bool = False,
     ) -> None:
-        """Mount an overlay of `base`, `layers` (names, lowest first) and the writable `upper`. Raises OSError.
+        """Mount an overlay of `base`, `layers` (names or paths, lowest first) and the writable `upper`. Raises OSError.
 
         Must be called on the mounting thread. `again`: the same `upper` will be mounted again later. `seen` maps a
         directory to its idmapped mount (UserNamespace.inside). `self_contained`: disable the overlayfs features that
@@ -268,16 +268,16 @@ class Mounter:
         if seen is None:
             yield
             return
-        os.chdir(seen(self._layers))
+        os.chdir(seen(self.layers))
         try:
             yield
         finally:
-            os.chdir(self._layers)
+            os.chdir(self.layers)
 
     def _overlay(
         self, target: Path, base: Path, layers: Sequence[str], upper: Path, work: Path, options: str, *, again: bool
     ) -> None:
-        lower = ":".join([*reversed(layers), _escape(base)])
+        lower = ":".join(map(_escape, (*reversed(layers), str(base))))
         data = f"lowerdir={lower},upperdir={_escape(upper)},workdir={_escape(work)}{options}"
         if self._volatile and not again:
             # This root file system is never used again after a crash, so it need not be synced when it is unmounted.
@@ -294,7 +294,7 @@ class Mounter:
         self, target: Path, base: Path, layers: Sequence[str], seen: Callable[[Path], Path] | None = None
     ) -> None:
         """Like `overlay`, but read-only. Must be called on the mounting thread. Raises OSError."""
-        lower = ":".join([*reversed(layers), _escape(base)])
+        lower = ":".join(map(_escape, (*reversed(layers), str(base))))
         with self._among_layers(seen):
             mount("overlay", target, "overlay", MS_RDONLY, f"lowerdir={lower}")
 
@@ -303,5 +303,5 @@ class Mounter:
         self._thread.stop()
 
 
-def _escape(path: Path) -> str:
+def _escape(path: Path | str) -> str:
     return re.sub(r"([\\:,])", r"\\\1", str(path))

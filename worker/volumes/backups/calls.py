@@ -51,6 +51,7 @@ from flota.v1.backups_pb2 import (
 from flota.v1.objects_pb2 import VolumeRestore
 from flota.v1.types_pb2 import Mount
 from flota.worker.files import private_directories
+from flota.worker.kept_files import list_files as lists
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.filesystem import mounts, network_shares
 from flota.worker.runtime.runtime import Runtime
@@ -62,7 +63,7 @@ from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.idle_snapshots import PREFIX
 from flota.worker.volumes.space import NoSpace
 from flota.worker.volumes.store import Volume, VolumeNotFound, check_name
-from flota.worker.volumes.transfer.tree import UnreadableFile
+from flota.worker.volumes.transfer.tree import UnreadableFile, list_of
 
 # Copies volumes into new directories under one freeze, which lasts at most the given number of seconds.
 type TakeState = Callable[[Mapping[str, Path], float], Awaitable[None]]
@@ -215,9 +216,12 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
 
     async def _save(self, job: _Job) -> str:
         """Write the backup to its repository, and return a warning or ""."""
-        request = job.request
+        request, listed = job.request, list_of(job.source)
+        beside = [listed.name] if await asyncio.to_thread(path_checks.exists, listed) else []
         async with disk_reserve.kept_free(job.repository, request.repository.url, self._directory):
-            return await job.repository.save(job.source, job.made.snapshot, request.scheduled_by, request.plan.live)
+            return await job.repository.save(
+                job.source, job.made.snapshot, request.scheduled_by, request.plan.live, beside=beside
+            )
 
     async def _open(self, access: BackupRepository) -> Repository:
         return Repository(access, await asyncio.to_thread(disk_reserve.usable_cache, self._cache))
@@ -325,7 +329,10 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         async with volumes.lock(name):
             await asyncio.to_thread(self._check_free, name)
             await in_thread(place.parent.mkdir, exist_ok=True)
+            await asyncio.to_thread(lists.copy, data, place)
             await asyncio.to_thread(data.rename, place)
+            if volumes.has_lists_outside:
+                await asyncio.to_thread(lists.convert, place)
             await asyncio.to_thread(histories.write, place, snapshot.history)
             if has_own_name:
                 former = [snapshot.origin, *snapshot.former_origins]

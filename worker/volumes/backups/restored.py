@@ -87,7 +87,8 @@ async def download(repository: Repository, snapshot: BackupSnapshot, work: Path,
 
 async def finish(work: Path, dig_holes: bool) -> Path:
     """Sync the restored data to disk, and return the only directory in `work`. Raises ResticError, OSError."""
-    entries = await asyncio.to_thread(lambda: [(one, one.lstat()) for one in work.iterdir()])
+    listed = tree.list_of(work / VOLUME_ROOT)
+    entries = await asyncio.to_thread(lambda: [(one, one.lstat()) for one in work.iterdir() if one != listed])
     if len(entries) != 1 or not stat.S_ISDIR(entries[0][1].st_mode):
         raise ResticError("this snapshot is no backup of a volume: it does not hold exactly one directory")
     data = entries[0][0]

@@ -14,6 +14,7 @@ from flota.base.files.durable_files import sync_directory
 from flota.base.files.path_checks import exists
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeSwap
+from flota.worker.kept_files import list_files
 from flota.worker.runtime.container import BadContainer
 from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes import failure_marks, histories, import_records, origins, storage_markers
@@ -65,6 +66,7 @@ def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
         if exists(data):
             # The history may exist only in the record, which stays behind.
             histories.copy(data, data)
+            list_files.copy(data, kept)
             data.rename(kept)
         failure_marks.move(data.parent, kept.parent)
         volume = volumes.get(one.name) or Volume(one.name, "")
@@ -73,6 +75,8 @@ def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
             origins.record(restored.parent, volume, former)
         # The former data is kept, so the restored data may replace its copies and backups.
         histories.supersede(kept, restored)
+        # An import has no list. Its files take the place of the former ones, so it keeps their list.
+        list_files.copy(restored, data)
         restored.rename(data)
         sync_directory(data.parent)
     failure_marks.move(restored.parent, data.parent)

@@ -57,6 +57,7 @@ class Applier:
         self._reads_back = reads_back
         self._root_path = root
         self._root = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        self._beside = os.open(root.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         # Caches the directory of the last change, because changes arrive sorted by path.
         self._parent = (ROOT, os.dup(self._root))
         self._file: _File | None = None
@@ -70,6 +71,7 @@ class Applier:
         if self._file is not None:
             os.close(self._file.descriptor)
         os.close(self._parent[1])
+        os.close(self._beside)
         os.close(self._root)
 
     def check_root(self) -> None:
@@ -187,6 +189,8 @@ class Applier:
 
     def _put(self, change: Change) -> None:
         path, wanted = change.path, attributes.unpack(change.data)
+        if tree.LIST in (path, os.fsdecode(wanted.target)):
+            raise TransferError("the list of a volume's files must be a regular file")
         if stat.S_ISDIR(wanted.mode):
             if path != ROOT:
                 self._make_directory(*self._place(path))
@@ -248,6 +252,8 @@ class Applier:
 
     def _place(self, path: str) -> tuple[int, str]:
         """Return a descriptor of the path's parent directory, valid until the next call, and the file name."""
+        if path == tree.LIST:
+            return self._beside, tree.list_of(self._root_path).name
         directory, slash, name = path.rpartition("/")
         _check_name(name)
         return self._enter(directory if slash else ROOT), name

@@ -11,6 +11,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from flota.base.files import path_checks
 from flota.base.files.complete_io import DISK_ERRORS, read_at
 from flota.base.files.descriptors import Closing
 from flota.base.wall_time import wall_time_ns
@@ -26,7 +27,9 @@ _READ = os.O_RDONLY | os.O_CLOEXEC | os.O_NOATIME
 class Differ:
     """Computes changes. `index` is updated as they are yielded, so it is invalid after a partly applied pass."""
 
-    def __init__(self, root: Path, index: Index) -> None:
+    def __init__(self, root: Path, index: Index, *, with_list: bool = False) -> None:
+        """`with_list` includes the file `tree.list_of(root)`."""
+        self._with_list = with_list
         self.index = index
         # With a tracker, a pass visits only the paths that may have changed.
         self.tracker: Tracker | None = None
@@ -69,7 +72,9 @@ class Differ:
             selected = self.tracker.select(root) if self.tracker is not None else None
             # For many paths, a dict takes half the memory of a set.
             unseen = dict.fromkeys(entries if selected is None else (path for path in selected if path in entries))
-            for path, parent, name, status in tree.walk(root) if self.tracker is None else self.tracker.walk(root):
+            if tree.LIST in entries:
+                unseen[tree.LIST] = None
+            for path, parent, name, status in self._visits(root):
                 self.seen_files += 1
                 is_linked = status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)
                 if is_linked and (first := first_paths.get((status.st_dev, status.st_ino))):
@@ -98,6 +103,13 @@ class Differ:
         for path in sorted(missing, reverse=True):
             self.index.remove(path)
             yield Change(frames.REMOVE, path)
+
+    def _visits(self, root: int) -> Iterator[tree.Visit]:
+        for visit in tree.walk(root) if self.tracker is None else self.tracker.walk(root):
+            yield visit
+            if visit[0] == tree.ROOT and self._with_list and path_checks.is_file(file := tree.list_of(self._root)):
+                with tree.opened(file.parent) as parent:
+                    yield tree.LIST, parent, file.name, file.lstat()
 
     def _compare(
         self, path: str, pinned: int, status: os.stat_result, old: Entry | None, made: set[str]
@@ -179,12 +191,12 @@ class _Scanner(Differ):
             self.index.put(path, Entry(attributes.DAMAGED, 0))
 
 
-def scan(root: Path, seed: int | None = None) -> Index:
+def scan(root: Path, seed: int | None = None, *, with_list: bool = False) -> Index:
     """Build the index of an unchanging copy by reading all of it. Raises TransferError, OSError.
 
     A file with a bad block gets an entry that equals no file, so that the next pass replaces it.
     """
-    differ = _Scanner(root, Index(seed))
+    differ = _Scanner(root, Index(seed), with_list=with_list)
     for _ in differ.changes(settle=False):
         pass
     return differ.index

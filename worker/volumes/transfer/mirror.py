@@ -57,7 +57,7 @@ class _CloningDiffer(Differ):
     """A Differ that clones files. Only the index entries of files that could not be cloned have block hashes."""
 
     def __init__(self, root: Path, index: Index, applier: Applier) -> None:
-        super().__init__(root, index)
+        super().__init__(root, index, with_list=True)
         self._applier = applier
 
     def _compare_file(
@@ -88,7 +88,9 @@ class Mirror:
         self._source = source
         self.index = index = index or Index()
         self._applier = Applier(snapshot, index, reads_back=False)
-        self._differ = _CloningDiffer(source, index, self._applier) if self.clones else Differ(source, index)
+        self._differ = (
+            _CloningDiffer(source, index, self._applier) if self.clones else Differ(source, index, with_list=True)
+        )
         self._meter = space.Meter(snapshot, what)
 
     def needed(self) -> Size:

@@ -26,7 +26,7 @@ def main(next_order: Callable[[], Order]) -> None:
     order = next_order()
     connection = _connect(order)
     index, received = _receivers_index(connection)
-    differ = Differ(Path(order["source"]), index)
+    differ = Differ(Path(order["source"]), index, with_list=True)
     connection.limit_rate(order["bytes_per_second"])
     while True:
         _reported_pass(connection, differ, received, next_order())

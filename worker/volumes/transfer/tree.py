@@ -22,6 +22,8 @@ DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 # Errors that mean that the name is gone, or is no longer a directory.
 GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 ROOT = "."
+# The path that stands for the file `list_of(root)`. No entry of the tree has it.
+LIST = "\0list"
 # A path, its open parent, its name in that parent, and its status.
 type Visit = tuple[str, int, str, os.stat_result]
 # Returns the names to visit in the directory with this path. None means all.
@@ -42,9 +44,17 @@ class UnreadableFile(TransferError):
         self.path, self.offset = path, offset
 
 
+def list_of(root: Path) -> Path:
+    """Return the file beside a volume's root that belongs to its state (kept_files/list_files.py).
+
+    No volume has such a name.
+    """
+    return root.with_name(f"{root.name}@list")
+
+
 def raise_if_unreadable(error: OSError, path: str, offset: int = 0) -> None:
-    """Raise UnreadableFile if the error is the disk's."""
-    if error.errno in DISK_ERRORS:
+    """Raise UnreadableFile if the error is the disk's, and the path is in the tree."""
+    if error.errno in DISK_ERRORS and path != LIST:
         raise UnreadableFile(path, error.strerror, offset) from error
 
 

@@ -5,16 +5,20 @@ from unittest.mock import Mock
 
 import pytest
 
+from flota.admin.upgrade.user_steps import user_steps
 from flota.manager.findings.data import restored_files
 from flota.manager.operations.admission.image_volumes import FilesAtRisk
 from flota.manager.operations.services import services
 from flota.manager.orchestrator.model.tasks import leave_image_volumes_out, make_command
+from flota.manager.problems.rules.services import _volume_renewal
 from flota.manager.problems.rules.volumes import unprotected_implicit_volumes
 from flota.specs.services.task_templates import example_task
 from flota.specs.syntax.mounts import parse_mount
+from flota.specs.volumes import kept_paths
 from flota.specs.volumes.shipped_files import disposable_writes, keeps_shipped_files
 from flota.specs.volumes.swaps import swapped_volumes
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.types_pb2 import KeptPath
 from tests.unit.manager.control.users import copy, spec
 
 SHIPPED = "type: TYPE_IMAGE source: 'files:1' target: '/app' image_writable: true"
@@ -131,3 +135,93 @@ def test_a_given_up_volume_is_named_if_it_does_not_return(wanted, went_back, is_
     service = Service(spec=spec("web", wanted), went_back=went_back, given_up_volumes={"/app": "former"})
     tables = Mock(**{"nodes.by.return_value": [Node()], "tasks.by.return_value": []})
     assert any("stay in volume former" in one for one in restored_files(tables, service, service)) == is_named
+
+
+async def with_report(swarm, **fields):
+    """Create the service, and return it with a task that has reported such a record."""
+    await swarm.do("", services.create_service, spec("web", text()))
+    task, service = (
+        copy(swarm.store.tasks.get((await swarm.cluster.add_task("web", 1, "m1")).id)),
+        copy(swarm.cluster.service("web")),
+    )
+    task.spec.CopyFrom(service.spec.task)
+    task.service_annotations.name = "web"
+    kept = KeptPath(
+        path="/app",
+        volume="web.app-0123456789ab",
+        **{"kind": "KIND_SHIPPED_FOLDER", "state": "STATE_WRITTEN", **fields},
+    )
+    kept_paths.report(task.status.container, {"/app": kept}, "sha256:1")
+    service.implicit_volumes["/app"] = kept.volume
+    await swarm.cluster.put(task)
+    await swarm.cluster.put(service)
+    return swarm.cluster.service("web"), task
+
+
+def with_mount(mount, rest=""):
+    return text(f"{SHIPPED} }} mounts {{ {mount}", rest)
+
+
+TMPFS = "type: TYPE_TMPFS target: '/app/cache'"
+
+
+@pytest.mark.parametrize(
+    ("fields", "wanted", "refusal"),
+    [
+        ({"state": "STATE_EMPTIED"}, text(rest=TWO), ""),
+        ({"written_folders": ["/app/cache"]}, text(rest=TWO), r"\[NAME:/app/cache\].*tmpfs: \[/app/cache\]"),
+        ({"written_folders": ["/app/a, b"]}, text(rest=TWO), r"\[NAME:PATH\]"),
+        ({"written_folders": ["/app/cache"]}, with_mount(TMPFS, TWO), ""),
+        ({"written_folders": ["/app/cache", "/app/up"]}, with_mount(TMPFS, TWO), r"\(in /app/up\)"),
+        ({"written_folders": ["/app/cache"], "has_other_writes": True}, with_mount(TMPFS, TWO), "beside its code"),
+        (
+            {"written_folders": ["/app/up"]},
+            with_mount("type: TYPE_VOLUME source: 'up' target: '/app/up'", TWO),
+            "before you scale",
+        ),
+    ],
+)
+async def test_a_second_replica_needs_a_mount_for_each_written_folder(swarm, fields, wanted, refusal):
+    await with_report(swarm, **fields)
+    with pytest.raises(FilesAtRisk, match=refusal) if refusal else nullcontext():
+        await swarm.do("", services.update_service, "web", spec("web", wanted))
+
+
+@pytest.mark.parametrize(
+    ("wanted", "named"),
+    [
+        (text(SHIPPED.replace("files:1", "files:2")), "/app/cache, /app/up"),
+        (with_mount(TMPFS).replace("files:1", "files:2"), "to /app/up"),
+        (text().replace("web:1'", "web:1' env: 'V=2'"), ""),
+    ],
+)
+async def test_a_new_version_and_a_crash_loop_name_the_written_folders_in_one_line(swarm, wanted, named):
+    before, task = await with_report(swarm, written_folders=["/app/cache", "/app/up"])
+    (after := copy(before)).spec.task.container.CopyFrom(spec("web", wanted).task.container)
+    assert [named in one for one in restored_files(swarm.store, before, after)] == [True] * bool(named)
+    assert "/app/cache, /app/up" in _volume_renewal(before, task)
+
+
+@pytest.mark.parametrize(
+    ("kind", "change", "words"),
+    [
+        ("KIND_SHIPPED_FOLDER", "env: 'V=2'", "has changed /app/config.js, which the changed variables do not restore"),
+        ("KIND_SHIPPED_FOLDER", "secrets { secret_id: 'new' }", "may be restored"),
+        ("KIND_IMAGE_FILES", "env: 'V=2'", "may be restored"),
+    ],
+)
+async def test_a_changed_variable_names_the_edited_files(swarm, kind, change, words):
+    before, task = await with_report(swarm, kind=kind, edited_files=["/app/config.js"])
+    (after := copy(before)).spec.task.container.CopyFrom(
+        spec("web", text().replace("web:1'", f"web:1' {change}")).task.container
+    )
+    assert [words in one for one in restored_files(swarm.store, before, after)] == [True]
+    assert ["web has changed its shipped files at /app" in step for step in user_steps([task])] == [True]
+    task.status.container.Clear()
+    assert not list(user_steps([task]))
+
+
+async def test_a_node_that_has_gone_back_to_0_12_0_is_believed(swarm):
+    _, task = await with_report(swarm, state="STATE_UNWRITTEN")
+    task.status.container.held_volumes.append("/app")
+    assert kept_paths.reported(task.status.container)["/app"].state == KeptPath.STATE_WRITTEN

@@ -33,12 +33,13 @@ NOT_INDEXED = {
     "a path, node, task or backup target": """
         Mount.target Mount.image_subpath Device.target HiddenVolume.target HiddenVolume.image_path VolumeMove.target_id
         BackupSearch.target BackupStatus.target Recovery.target LostVolume.target LostVolume.targets OneOff.target_id
-        Recovery.state_target
+        Recovery.state_target ShippedTime.target
     """,
     "a value, not a reference": """
         ContainerSpec.user Hook.user HttpRoute.users SignOnConfig.client_secret NodeDescription.network_devices
         ContainerStatus.image_entrypoint ContainerStatus.unmounted_volumes Task.target_ports Task.blocked_by
         ContainerStatus.kept_volumes ContainerStatus.held_volumes ContainerStatus.image_id InheritedVolumes.image_id
+        InheritedVolumes.former_image_id InheritedVolumes.former_secrets_digest
     """,
 }
 EXEMPT = {f"flota.v1.{name}" for names in NOT_INDEXED.values() for name in names.split()}

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from flota.v1.types_pb2 import Driver, Mount
-from flota.worker.kept_files import listing, merging, written_copies
+from flota.worker.kept_files import list_files, listing, merging, written_copies
 from flota.worker.runtime.filesystem.directories import Directories
 from flota.worker.runtime.filesystem.rootfs import container_paths
 from flota.worker.volumes.store import Volumes
@@ -131,10 +131,10 @@ async def test_the_writes_outlast_their_container_on_a_full_disk(tmp_path, volum
 async def test_a_single_file_keeps_the_inode_that_the_next_task_has_mounted(tmp_path, volumes):
     await volumes.create("implicit", Driver(), {})
     data = volumes.mountpoint("implicit")
-    (data / listing.LIST_FOLDER).mkdir()
-    (data / listing.LIST).write_text(f'["{listing.Kind.SHIPPED_FILE} 1", "", {{}}, {{}}]')
+    with list_files.opened(data) as list_file:
+        list_file.write(listing.Listing(listing.Version(listing.Kind.SHIPPED_FILE, "1")), is_final=True)
     (data / "data").write_text("shipped")
     with (data / "data").open() as mounted:
         await written_copies.save(MOUNT, 0, ended_task(tmp_path, "t1", {"": "row"}), volumes, "implicit", None)
         assert mounted.read() == "row"
-    assert sorted(os.listdir(data)) == [listing.LIST_FOLDER, "data"]
+    assert sorted(os.listdir(data)) == ["data"]

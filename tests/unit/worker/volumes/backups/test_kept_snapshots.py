@@ -309,7 +309,7 @@ async def test_a_move_counts_a_kept_snapshot_as_free(kept, volumes, monkeypatch)
 
 @pytest.mark.parametrize(("free", "stays"), [(1000, True), (49, False)])
 async def test_a_kept_snapshot_gives_way_before_a_task_is_evicted(kept, tmp_path, free, stays):
-    place, guard = await use(kept), DiskGuard(tmp_path, None, None, None, None, None)
+    place, guard = await use(kept), DiskGuard(tmp_path, None, None, None, None, None, None)
     guard._spaces = lambda: (Space("bytes", 1000, 1000, 50), Space("files", 1000, free if place.exists() else 1000, 50))
     spaces = await guard._shrink_archive()
     assert (spaces[1].free, place.exists()) == (1000, stays)

@@ -16,6 +16,7 @@ from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.differ import scan
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.index import BLOCK, CHUNK, Index
+from flota.worker.volumes.transfer.mirror import Mirror as Snapshot
 from flota.worker.volumes.transfer.tree import TransferError
 from tests.unit.worker.volumes.transfer.trees import Mirror, account, disturb, write_at
 
@@ -365,3 +366,27 @@ def test_a_file_is_refused_as_the_root_of_a_tree(source):
         pass
     with pytest.raises(NotADirectoryError):
         Applier(source / "file", Index())
+
+
+def test_a_volumes_list_comes_changes_and_goes_with_its_tree(source, tmp_path):
+    original, duplicate = tree.list_of(source), tree.list_of(tmp_path / "copy")
+    with closing(Snapshot(source, tmp_path / "copy")) as snapshot:
+        snapshot.start_tracking()
+        for text in ("first", "second", "", "third"):
+            original.write_text(text) if text else original.unlink()
+            snapshot.run(settle=False)
+            snapshot.sync()
+            assert (duplicate.read_text() if duplicate.exists() else "") == text
+            assert (
+                snapshot.index.digest == scan(tmp_path / "copy", snapshot.index.seed, with_list=True).digest
+                or snapshot.clones
+            )
+    assert (os.listdir(tmp_path / "copy"), list(scan(source).entries)) == ([], [tree.ROOT])
+
+
+def test_a_sender_puts_nothing_but_a_regular_file_beside_the_copy(source):
+    with closing(Applier(source, Index())) as applier:
+        for path in (tree.LIST, f"{tree.LIST}/inner"):
+            with pytest.raises(TransferError):
+                applier.apply(Change(frames.PUT, path, 0, attributes.read(str(source), source.stat())))
+    assert os.listdir(source.parent) == [source.name]

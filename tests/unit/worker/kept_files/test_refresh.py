@@ -1,28 +1,24 @@
-"""The image's files in an implicit volume, and the rename that makes one of a task's directory."""
+"""The image's files in an implicit volume, and what counts as written beside them."""
 
 import errno
 import itertools
 import os
 import shutil
 from contextlib import chdir, suppress
-from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
 from flota.base.files.descriptors import Closing
-from flota.specs.volumes.implicit import IMPLICIT
-from flota.specs.volumes.kept_names import original_of
-from flota.specs.volumes.volume_labels import SINGLE_FILES
-from flota.v1.types_pb2 import Driver
-from flota.worker.kept_files import carry_over, refresh, saved, writes
-from flota.worker.kept_files.implicit_volumes import ImplicitVolumes
-from flota.worker.kept_files.listing import LIST, NEW, Kind, Version, has_listing, read_listing
-from flota.worker.kept_files.refresh import ASIDE, Mode
+from flota.worker.kept_files import list_files, refresh, writes
+from flota.worker.kept_files.list_files import has_listing, read_listing
+from flota.worker.kept_files.listing import NEW, Kind, Version
+from flota.worker.kept_files.refresh import ASIDE, Mode, Order
 from flota.worker.volumes.copy_up import LIST_FOLDER, has_data
-from flota.worker.volumes.store import VolumeInUse, Volumes
+from flota.worker.volumes.transfer.tree import list_of
+from tests.unit.worker.kept_files.files import read, write
 
+IS_FINAL = True
 ONE = {"same": "1", "code/app": "1", "conf": "1", "both": "1", "old": "1", "edited": "1", "shape": "1"}
 TWO = {"same": "1", "code/app": "2", "conf": "1", "both": "2", "new/file": "2", "shape/inner": "2"}
 WRITES = {"conf": "mine", "both": "my own", "edited": "my edit", "code/upload": "photo"}
@@ -35,25 +31,32 @@ def without_syncs(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
 
 
-def write(top, files):
-    top.mkdir(parents=True, exist_ok=True)
-    for name, text in files.items():
-        (top / name).parent.mkdir(parents=True, exist_ok=True)
-        (top / name).write_text(text)
-    return top
+@pytest.fixture(autouse=True, params=["final", "beside 0.12.0"])
+def is_final(request, monkeypatch):
+    monkeypatch.setitem(globals(), "IS_FINAL", request.param == "final")
+    return IS_FINAL
 
 
-def read(top):
-    found = {str(file.relative_to(top)): file for file in top.rglob("*") if file.is_file()}
-    return {name: file.read_text() for name, file in found.items() if not name.startswith(".flota-")}
+def run(mode, content, data, version, created=0):
+    with Closing(os.open(content, os.O_RDONLY)) as source, list_files.opened(data) as list_file, chdir(data):
+        former = list_file.read().version
+        # The older form has no digest of the secrets, so the leader gives it.
+        restores = version.restores(former._replace(secrets=former.secrets or "same"))
+        order = Order(mode, version, IS_FINAL, restores, created)
+        refresh.refresh(order, source, list_file)
 
 
-def update(data, files, settings="", mode=Mode.REPLACE, mount_points=(), created=0):
+def update(
+    data, files, settings="", mode=Mode.REPLACE, mount_points=(), created=0, kind=Kind.IMAGE_FILES, secrets="same"
+):
     content = data.parent / f"image-{id(files)}"
     if not content.exists():
         write(content, files)
-    with Closing(os.open(content, os.O_RDONLY)) as opened, chdir(data):
-        refresh.refresh(mode, opened, Version(Kind.IMAGE_FILES, content.name, tuple(mount_points), settings), created)
+    run(mode, content, data, Version(kind, content.name, tuple(mount_points), settings, secrets), created)
+
+
+def found_in(data, digests=None):
+    return writes.find(data, read_listing(data), {} if digests is None else digests)
 
 
 def used(top):
@@ -134,7 +137,7 @@ def test_the_files_of_the_image_that_a_mount_hides_are_no_writes(tmp_path, noted
     update(data, TWO)
     assert (read(data), read(data / ASIDE), writes.has_writes(data)) == (TWO, {}, False)
     update(write(data, {"conf": "mine"}), TWO, mount_points=["conf"])
-    assert writes.has_writes(data)
+    assert (writes.has_writes(data), writes.has_writes(data, with_hidden=True)) == (False, True)
 
 
 def test_a_copy_that_fills_the_disk_is_deleted(tmp_path):
@@ -196,14 +199,14 @@ def test_the_directories_that_the_runtime_makes_in_shipped_files_are_the_users(t
     data, made = used(tmp_path), ("work", "above", "above/mounted")
     for name in (*made, "other"):
         (data / name).mkdir()
-    with Closing(os.open(content, os.O_RDONLY)) as opened, chdir(data):
-        refresh.refresh(Mode.REPLACE, opened, Version(kind, "2", ("above/mounted",)))
+    run(Mode.REPLACE, content, data, Version(kind, "2", ("above/mounted",)))
     assert [(data / name).stat().st_uid for name in (*made, "other")] == [owner, owner, owner, 0]
 
 
 @pytest.mark.parametrize("text", ["", "[]", '["", "", {"a": 1}, {}]', '["", "", [], {}]', '["", "", {}, 1]'])
-def test_a_damaged_list_deletes_nothing(tmp_path, text):
-    ((data := used(tmp_path)) / LIST).write_text(text)
+def test_a_damaged_list_deletes_nothing(tmp_path, text, is_final):
+    data = used(tmp_path)
+    (list_of(data) if is_final else data / LIST_FOLDER / "list").write_text(text)
     update(data, TWO)
     assert set(WRITES.values()) <= {*read(data).values(), *read(data / ASIDE).values()}
 
@@ -219,11 +222,11 @@ def test_only_a_replaced_file_gets_the_present_time(tmp_path):
     assert (data / "same").stat().st_mtime == 2 < (data / "code/app").stat().st_mtime
 
 
-def test_only_a_list_makes_its_folder_count(tmp_path):
+def test_only_a_list_makes_its_folder_count(tmp_path, is_final):
     ((data := tmp_path / "data") / LIST_FOLDER).mkdir(parents=True)
     assert (has_data(data), has_listing(data)) == (False, False)
     update(data, {})
-    assert (has_data(data), has_listing(data)) == (True, True)
+    assert (has_data(data), has_listing(data)) == (not is_final, True)
 
 
 def test_no_link_leads_to_the_list_of_another_volume(tmp_path):
@@ -235,24 +238,13 @@ def test_no_link_leads_to_the_list_of_another_volume(tmp_path):
     assert (read(data), read_listing(other)) == (ONE | {"own": "1"}, before)
 
 
-async def test_replaced_files_become_a_volume(tmp_path):
-    volumes = Volumes(tmp_path / "volumes")
-    await volumes.create("db.data", Driver(), {})
-    write(volumes.mountpoint("db.data") / ASIDE, {"conf": "mine"})
-    names = [await saved.keep_replaced_files(volumes, "db.data") for _ in range(2)]
-    _, kept = volumes.all()
-    assert names == [kept.name, ""]
-    assert (original_of(kept.name), read(volumes.mountpoint(kept.name))) == ("db.data", {"conf": "mine"})
-    assert SINGLE_FILES in kept.labels
-
-
-def test_a_new_version_brings_its_executable_bits_and_removes_its_folders(tmp_path):
+def test_a_new_version_brings_its_executable_bits_and_removes_its_folders(tmp_path, is_final):
     first, second = {"run": "1", "gone/deep/file": "1", "used/file": "1"}, {"run": "1"}
     update(data := write(tmp_path / "data", {}), first)
     (write(tmp_path / f"image-{id(second)}", second) / "run").chmod(0o755)
     update(write(data, {"used/upload": "photo"}), second)
     assert (sorted(os.listdir(data)), read(data)) == (
-        [LIST_FOLDER, "run", "used"],
+        [LIST_FOLDER] * (not is_final) + ["run", "used"],
         {"run": "1", "used/upload": "photo"},
     )
     assert os.access(data / "run", os.X_OK)
@@ -313,10 +305,10 @@ def test_files_that_have_filled_an_empty_volume_are_the_images(tmp_path):
 def test_only_a_write_to_a_file_of_the_image_is_an_edit(tmp_path):
     files = {"a/b/c": "1", "main": "1"}
     update(data := write(tmp_path / "data", {}), files)
-    assert not writes.has_edits(write(data, {"upload": "photo", "a/b/upload": "photo"}))
-    assert writes.has_edits(write(data, {"a/b/c": "mine"}))
+    assert not found_in(write(data, {"upload": "photo", "a/b/upload": "photo"})).edited
+    assert found_in(write(data, {"a/b/c": "mine"})).edited == ["a/b/c"]
     update(data, files, "other")
-    assert not writes.has_edits(data)
+    assert not found_in(data).edited
 
 
 def test_pythons_cache_of_shipped_code_is_no_write(tmp_path):
@@ -328,8 +320,7 @@ def test_pythons_cache_of_shipped_code_is_no_write(tmp_path):
 def test_a_single_shipped_file_is_replaced_in_its_inode(tmp_path, written, aside):
     def ship(version):
         content = write(tmp_path / version, {"db": version})
-        with Closing(os.open(content, os.O_RDONLY)) as opened, chdir(data):
-            refresh.refresh(Mode.REPLACE, opened, Version(Kind.SHIPPED_FILE, version))
+        run(Mode.REPLACE, content, data, Version(Kind.SHIPPED_FILE, version))
 
     data = write(tmp_path / "data", {})
     ship("1")
@@ -338,37 +329,80 @@ def test_a_single_shipped_file_is_replaced_in_its_inode(tmp_path, written, aside
         assert (mounted.read(), read(data / ASIDE)) == ("2", aside)
 
 
-async def test_an_interrupted_carry_over_is_completed(tmp_path):
-    volumes, data = Volumes(tmp_path / "volumes"), write(tmp_path / "tasks/t1/_data", {"rows": "1"})
-    inode, rename = data.stat().st_ino, Path.rename
-
-    def fail(source, target):
-        if source == data:
-            raise OSError(errno.ENOSPC, "full")
-        return rename(source, target)
-
-    with patch.object(Path, "rename", fail), pytest.raises(OSError, match="full"):
-        await carry_over.rename(volumes, data, "db.data", {}, "t1")
-    assert read(data) == {"rows": "1"}
-    for user in ("t1", "t2"):
-        assert await carry_over.rename(volumes, data, "db.data", {}, user)
-    assert (volumes.mountpoint("db.data").stat().st_ino, volumes.users("db.data")) == (inode, {"t1", "t2"})
-    assert not await carry_over.rename(volumes, data, "db.other", {}, "t3")
+@pytest.mark.parametrize("kind", [Kind.IMAGE_FILES, Kind.SHIPPED_FOLDER])
+@pytest.mark.parametrize("secrets", ["same", "other"])
+def test_only_secrets_restore_shipped_files_and_nothing_restores_a_binary_one(tmp_path, kind, secrets):
+    files = {"conf": "@VALUE@", "seeded.db": "SQLite\0", "empty.db": "", "installer": "1"}
+    edits = {"conf": "filled", "seeded.db": "rows", "empty.db": "SQLite\0rows"}
+    update(data := write(tmp_path / "data", {}), files, "first", kind=kind, secrets="same")
+    (write(data, edits) / "installer").unlink()
+    update(data, files, "second", kind=kind, secrets=secrets)
+    is_restored = kind is Kind.IMAGE_FILES or secrets == "other"
+    assert read(data) == edits | ({"conf": "@VALUE@", "installer": "1"} if is_restored else {})
 
 
-async def test_a_directory_on_another_disk_stays(tmp_path):
-    volumes, data = Volumes(tmp_path / "volumes"), write(tmp_path / "tasks/t1/_data", {"rows": "1"})
-    with patch.object(Path, "rename", side_effect=OSError(errno.EXDEV, "other disk")):
-        assert not await carry_over.rename(volumes, data, "db.data", {}, "t1")
-    assert (read(data), volumes.all()) == ({"rows": "1"}, [])
+def test_a_new_time_mode_or_equal_content_is_no_write_and_other_content_of_that_size_is(tmp_path):
+    update(data := write(tmp_path / "data", {}), ONE)
+    os.utime(data / "conf", (1, 1))
+    (data / "same").chmod(0o600)
+    write(data, {"code/app": "1"})
+    assert not found_in(data)
+    os.utime(write(data, {"conf": "2"}) / "conf", (1, 1))
+    assert found_in(data).edited == ["conf"]
 
 
-async def test_only_an_unused_implicit_volume_without_writes_is_removed(tmp_path):
-    volumes = Volumes(tmp_path / "volumes")
-    for name in ("empty", "written", "named", "used"):
-        await volumes.create(name, Driver(), {} if name == "named" else {IMPLICIT: "/data"}, "t1" * (name == "used"))
-    write(volumes.mountpoint("written"), {"rows": "1"})
-    for volume in volumes.all():
-        with suppress(VolumeInUse):
-            await ImplicitVolumes(SimpleNamespace(), volumes).remove_if_unwritten(volume.name)
-    assert [volume.name for volume in volumes.all()] == ["named", "used", "written"]
+def test_a_touched_file_is_read_once(tmp_path, monkeypatch):
+    update(data := write(tmp_path / "data", {}), ONE)
+    os.utime(data / "conf", (1, 1))
+    digests = {}
+    with patch.object(writes, "digest_in_use", wraps=writes.digest_in_use) as reading:
+        for is_settled, reads in ((False, 1), (False, 2), (True, 3), (True, 3)):
+            monkeypatch.setattr(writes, "_SETTLED_NS", -(10**9) if is_settled else 10**12)
+            assert (bool(found_in(data, digests)), reading.call_count) == (False, reads)
+
+
+@pytest.mark.parametrize(
+    ("written", "folders", "has_others"),
+    [
+        ({"var/cache/prod/page": "1", "uploads/2027/photo": "1"}, ["uploads", "var"], False),
+        ({"storage/views/page": "1"}, ["storage/views"], False),
+        ({"code/cache/page": "1", "empty/lock": ""}, ["code/cache"], False),
+        ({"storage/key": "1"}, [], True),
+        ({"code/votes.log": "1", "cache/page": "1"}, ["cache"], True),
+        ({"mounted/file": "1", "var/mounted/file": "1"}, [], False),
+        ({f"{number:02}/file": "1" for number in range(21)}, [f"{number:02}" for number in range(20)], True),
+    ],
+)
+def test_only_folders_that_a_mount_can_replace_are_named(tmp_path, written, folders, has_others):
+    files = {"code/app": "1", "storage/views/.gitignore": "*", "storage/logs/.gitignore": "*"}
+    update(data := write(tmp_path / "data", {}), files, mount_points=["mounted", "var/mounted"])
+    (data / "link").symlink_to(write(tmp_path / "outside", {"file": "1"}))
+    found = found_in(write(data, written))
+    assert (found.folders, found.has_others, writes.has_writes(data)) == (folders, has_others, bool(found))
+
+
+def test_a_converted_list_leaves_no_entry_and_goes_on_working(tmp_path):
+    data = used(tmp_path)
+    before = read_listing(data)
+    for _ in range(2):
+        list_files.convert(data)
+    assert (read_listing(data), [name for name in os.listdir(data) if name.startswith(".")]) == (before, [])
+    update(data, TWO)
+    assert (read(data), (data / LIST_FOLDER).exists()) == (MERGED, False)
+
+
+def test_a_list_that_cannot_be_converted_stays(tmp_path):
+    data = used(tmp_path)
+    before = read_listing(data)
+    with patch.object(os, "rename", side_effect=OSError(errno.ENOSPC, "full")):
+        list_files.convert(data)
+    assert read_listing(data) == before
+
+
+def test_a_deleted_folder_stays_deleted_and_a_new_empty_one_arrives(tmp_path):
+    first, second = {"install/setup": "1", "main": "1"}, {"install/setup": "1", "main": "2"}
+    update(data := write(tmp_path / "data", {}), first)
+    shutil.rmtree(data / "install")
+    (write(tmp_path / f"image-{id(second)}", second) / "empty").mkdir()
+    update(data, second)
+    assert sorted(set(os.listdir(data)) - {LIST_FOLDER}) == ["empty", "main"]

@@ -1,0 +1,88 @@
+"""Gives shipped files a new time when a service returns to them, as `git checkout` does.
+
+The files of a shipped image have the time at which they were first shipped. After a rollback they would be older than
+what a program has compiled from the other version. The node then mounts a copy of the layer with the time of the
+rollback. All tasks share that copy.
+
+    STATE/dated/LAYER-TIME             the copy
+    RUN/tasks/ID/images/NUMBER/dated   a link to it, for each mount that uses it
+"""
+
+import os
+import shutil
+from pathlib import Path
+
+from flota.base.background import in_thread
+from flota.base.files.descriptors import Closing
+from flota.base.files.path_checks import exists, matching, walk
+from flota.specs.volumes.image_volumes import target_of
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import Mount
+from flota.worker.files import private_directories
+from flota.worker.images.layers.attributes import set_time
+from flota.worker.runtime.filesystem import mounts
+from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer.system import sync_file_system
+
+_NAME = "dated"
+
+
+async def provide(volumes: Volumes, task: Task, mount: Mount, layer: Path, place: Path) -> Path | None:
+    """Return the copy to mount instead of `layer`, if that is too old. `place` is the mount's. Raises OSError."""
+    wanted = next(
+        (one for one in task.shipped_times if (one.target, one.source) == (target_of(mount), mount.source)), None
+    )
+    if wanted is None:
+        return None
+    shipped_at = (await in_thread(os.lstat, layer / mount.image_subpath)).st_mtime_ns
+    if shipped_at >= wanted.not_before.ToNanoseconds():
+        return None
+    time = wanted.since.ToNanoseconds()
+    dated = _directory(volumes) / f"{layer.name}-{time}"
+    async with volumes.lock(str(dated)):
+        await in_thread(_copy, layer, dated, time)
+        await in_thread((place / _NAME).symlink_to, dated)
+    return dated
+
+
+async def remove_unused(volumes: Volumes, bundles: Path) -> None:
+    """Delete the copies that no container mounts. Raises OSError."""
+
+    def remove(dated: Path) -> None:
+        if not any(os.path.realpath(link) == str(dated.resolve()) for link in matching(bundles, f"*/images/*/{_NAME}")):
+            unfinished = _unfinished(dated)
+            mounts.delete(unfinished)
+            if exists(dated):
+                mounts.delete(dated.rename(unfinished))
+
+    for found in await in_thread(matching, _directory(volumes), "*"):
+        async with volumes.lock(str(dated := found.with_suffix(""))):
+            await in_thread(remove, dated)
+
+
+def _directory(volumes: Volumes) -> Path:
+    return volumes.directory.with_name(_NAME)
+
+
+def _unfinished(dated: Path) -> Path:
+    return dated.with_suffix(".part")
+
+
+def _copy(layer: Path, dated: Path, time: int) -> None:
+    if exists(dated):
+        return
+    private_directories.directory(dated.parent)
+    mounts.delete(unfinished := _unfinished(dated))
+    try:
+        # This shares the files' blocks where the file system has reflinks.
+        shutil.copytree(layer, unfinished, symlinks=True)
+        for folder, subfolders, names in walk(unfinished):
+            for name in (".", *subfolders, *names):
+                set_time(f"{folder}/{name}", time)
+        with Closing(os.open(unfinished, os.O_RDONLY | os.O_DIRECTORY)) as top:
+            sync_file_system(top)
+        unfinished.rename(dated)
+    except shutil.Error as error:
+        raise OSError(f"the shipped files cannot be copied: {error.args[0][0][2]}") from None
+    finally:
+        mounts.delete(unfinished)
