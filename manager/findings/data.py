@@ -79,6 +79,11 @@ def restored_files(tables: ReadTables, before: Service, after: Service) -> Itera
             yield from _edited_files(kept, old, new)
         if shipped != was_shipped or old.image != new.image:
             with_new_code.append(kept)
+    for kept, mount in image_volumes.hiding_mounts(holder, after.spec.task):
+        if mount.volume_nocopy or not image_volumes.is_empty_volume(mount, holder, tables):
+            text = f"the mount at {mount.target} hides the files that its task has written there"
+            remedy = "to bring them along, mount a new, empty volume"
+            yield Finding(f"{text}, which stay in volume {kept.volume}", remedy=remedy, key="volumes")
     if folders := written_folders(with_new_code, new.mounts):
         text = f"the new version finds what the former one has written to {listed(folders)}"
         yield Finding(text, remedy=folder_remedies(folders), key="volumes")

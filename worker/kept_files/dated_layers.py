@@ -12,6 +12,8 @@ import os
 import shutil
 from pathlib import Path
 
+import structlog
+
 from flota.base.background import in_thread
 from flota.base.files.descriptors import Closing
 from flota.base.files.path_checks import exists, matching, walk
@@ -24,6 +26,7 @@ from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer.system import sync_file_system
 
+_log = structlog.get_logger("tasks")
 _NAME = "dated"
 
 
@@ -40,7 +43,12 @@ async def provide(volumes: Volumes, task: Task, mount: Mount, layer: Path, place
     time = wanted.since.ToNanoseconds()
     dated = _directory(volumes) / f"{layer.name}-{time}"
     async with volumes.lock(str(dated)):
-        await in_thread(_copy, layer, dated, time)
+        try:
+            await in_thread(_copy, layer, dated, time)
+        except OSError as error:
+            # A rollback must also start on a full disk.
+            _log.warning("shipped files keep their former time", task=task.id, path=mount.target, reason=str(error))
+            return None
         await in_thread((place / _NAME).symlink_to, dated)
     return dated
 
@@ -82,7 +90,5 @@ def _copy(layer: Path, dated: Path, time: int) -> None:
         with Closing(os.open(unfinished, os.O_RDONLY | os.O_DIRECTORY)) as top:
             sync_file_system(top)
         unfinished.rename(dated)
-    except shutil.Error as error:
-        raise OSError(f"the shipped files cannot be copied: {error.args[0][0][2]}") from None
     finally:
         mounts.delete(unfinished)

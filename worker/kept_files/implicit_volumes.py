@@ -14,8 +14,9 @@ from flota.base.files.complete_io import raise_if_disk_error
 from flota.base.files.path_checks import is_dir, lexists
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.image_volumes import is_shipped, mount_at, target_of
-from flota.specs.volumes.implicit import IMPLICIT
+from flota.specs.volumes.implicit import IMPLICIT, secrets_digest
 from flota.v1.objects_pb2 import Task
+from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.types_pb2 import KeptPath
 from flota.worker.kept_files import list_files, new_mounts, refreshing, saved, seeds, writes
 from flota.worker.kept_files.list_files import read_listing
@@ -57,6 +58,7 @@ class ImplicitVolumes:
         record.written_folders[:] = map(in_container, found.folders)
         record.edited_files[:] = map(in_container, found.edited)
         record.has_other_writes = found.has_others
+        record.has_given_up_files = any(writes.has_writes_in(data, listing, one) for one in listing.given_up)
         return record
 
     async def fill_volume(self, kept: KeptPath, former: KeptPath) -> None:
@@ -78,15 +80,18 @@ class ImplicitVolumes:
         Returns the name of the volume that has the task's versions of replaced files; empty if there are none.
         """
         try:
+            given_up = await new_mounts.settle(self._volumes, task, kept)
             async with self._volumes.lock(kept.volume):
                 if self._volumes.has_lists_outside:
                     await in_thread(list_files.convert, self._data(kept))
-                await self.refresh(Mode.REPLACE, task, image_id, kept)
+                await self.refresh(Mode.REPLACE, task, image_id, kept, given_up)
                 return await saved.keep_replaced_files(self._volumes, kept.volume)
         except OSError as error:
             raise ContainerError(f"the image's files in volume {kept.volume} could not be updated: {error}") from None
 
-    async def refresh(self, mode: Mode, task: Task, image_id: str, kept: KeptPath) -> None:
+    async def refresh(
+        self, mode: Mode, task: Task, image_id: str, kept: KeptPath, given_up: tuple[str, ...] = ()
+    ) -> None:
         """Run refresh.py with the files of the task's container, if it is due. Raises ContainerError, OSError."""
         paths, given = self._directories.paths(task.id), task.spec.container.mounts
         path, data, left = kept.path, self._data(kept), task.inherited_volumes
@@ -106,20 +111,21 @@ class ImplicitVolumes:
             content = await in_thread(rootfs_paths.resolve, paths.rootfs, path)
             if not listing.files and not await in_thread(holds_files, content):
                 is_new_image = mode is Mode.REPLACE and (left.former_image_id or left.image_id) not in ("", image_id)
-                if is_new_image and not await in_thread(writes.has_writes, data, with_hidden=True):
+                if is_new_image and not await in_thread(writes.has_writes, data, with_given_up=True):
                     await in_thread(_clear, data, below)
                     await copy_up(content, data, users, merges=True)
                 return
             if not await in_thread(is_dir, content):
                 # The image lacks the path, and the container's mount point is in a mount above it.
                 await in_thread((content := place / "empty").mkdir, parents=True, exist_ok=True)
-        if listing.version.is_same(version):
+        if listing.version.is_same(version) and listing.given_up == given_up:
             return
-        if mode is Mode.REPLACE:
-            await new_mounts.fill(self._volumes, task, kept)
-        former = listing.version._replace(secrets=listing.version.secrets or left.former_secrets_digest)
+        # A list in the older form has no digest of the secrets.
+        former = listing.version._replace(
+            secrets=listing.version.secrets or left.former_secrets_digest or secrets_digest(TaskSpec())
+        )
         created = (await in_thread(paths.config.stat)).st_mtime_ns
-        order = Order(mode, version, self._volumes.has_lists_outside, version.restores(former), created)
+        order = Order(mode, version, self._volumes.has_lists_outside, version.restores(former), created, given_up)
         await refreshing.run(order, content, data, users)
 
     def has_stale_working_directory(self, container_id: str) -> bool:
@@ -136,7 +142,9 @@ class ImplicitVolumes:
         """Delete an implicit volume that no container uses, if it has only the files of an image."""
 
         def is_unwritten(volume: Volume) -> bool:
-            return IMPLICIT in volume.labels and not writes.has_writes(self._volumes.mountpoint(name), with_hidden=True)
+            return IMPLICIT in volume.labels and not writes.has_writes(
+                self._volumes.mountpoint(name), with_given_up=True
+            )
 
         with suppress(OSError, FlotaError):
             await self._volumes.remove_if(name, is_unwritten)

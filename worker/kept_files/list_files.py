@@ -37,7 +37,9 @@ class ListFile:
             if older_lists.exists(self.top):
                 return older_lists.read(self.top)
             stored = read_json(self.name, self.parent)
-            return Listing.parse(Version.parse(stored["version"]), stored["files"], stored["attributes"])
+            return Listing.parse(
+                Version.parse(stored["version"]), stored["files"], stored["attributes"], stored["given_up"]
+            )
         return Listing()
 
     def write(self, listing: Listing, *, is_final: bool) -> None:
@@ -89,6 +91,23 @@ def copy(source: Path, target: Path) -> None:
     if lexists(list_of(source)):
         with Closing(os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY)) as parent:
             _write_outside(read_listing(source), list_of(target).name, parent)
+
+
+def hand_over(arriving: Path, data: Path) -> None:
+    """Prepare the list of `data` for the directory that is about to take its place.
+
+    An import has no list. It keeps the present one, without the files that it lacks, so that the next refresh adds
+    those and leaves the imported ones alone.
+    """
+    if has_listing(arriving) or not lexists(list_of(data)):
+        copy(arriving, data)
+        return
+    with Closing(os.open(data.parent, os.O_RDONLY | os.O_DIRECTORY)) as parent:
+        # After a crash, `data` itself may be gone.
+        listing = ListFile(parent, parent, list_of(data).name).read()
+        files = {path: entry for path, entry in listing.files.items() if lexists(arriving / path)}
+        attributes = {path: one for path, one in listing.attributes.items() if lexists(arriving / path)}
+        _write_outside(Listing(listing.version._replace(id=""), files, attributes), list_of(data).name, parent)
 
 
 def convert(data: Path) -> None:

@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import stat
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, NamedTuple
@@ -78,15 +79,17 @@ class Listing:
     files: dict[str, Entry] = field(default_factory=dict)
     # The mode and owner that the image gives each file and directory.
     attributes: dict[str, str] = field(default_factory=dict)
+    # The mount points whose hidden files the service no longer needs (new_mounts.py).
+    given_up: tuple[str, ...] = ()
 
     @classmethod
-    def parse(cls, version: Version, files: Any, attributes: Any) -> Listing:
+    def parse(cls, version: Version, files: Any, attributes: Any, given_up: Iterable[str]) -> Listing:
         """Convert the JSON form. Raises ValueError, TypeError, AttributeError."""
         entries = {
             name: Entry(list(digests), int(size), int(time), bool(is_own))
             for name, (digests, size, time, is_own) in files.items()
         }
-        return cls(version, entries, dict(attributes))
+        return cls(version, entries, dict(attributes), tuple(given_up))
 
 
 def digest_of(path: str, status: os.stat_result, here: int | None = None) -> str:

@@ -33,16 +33,20 @@ def read(top: int) -> Listing:
     shipped = (one for one in (Kind.SHIPPED_FILE, Kind.SHIPPED_FOLDER) if words.startswith(f"{one} "))
     kind = next(shipped, Kind.IMAGE_FILES)
     version_id, *mount_points = words.removeprefix(f"{kind} ").split(" ")
-    return Listing.parse(Version(kind, version_id, tuple(mount_points), settings), files, attributes)
+    given_up = [path.removesuffix("/") for path in attributes if path.endswith("/")]
+    attributes = {path: one for path, one in attributes.items() if not path.endswith("/")}
+    return Listing.parse(Version(kind, version_id, tuple(mount_points), settings), files, attributes, given_up)
 
 
 def write(top: int, listing: Listing) -> None:
     kind, version_id, mount_points, settings, _ = listing.version
     words = " ".join([kind] * (kind is not Kind.IMAGE_FILES) + [version_id, *mount_points]) if version_id else ""
+    # Release 0.12.0 keeps such an entry for as long as the mount.
+    attributes = listing.attributes | {f"{path}/": "" for path in listing.given_up}
     with suppress(FileNotFoundError):
         os.unlink(NEW, dir_fd=top)
     with open(os.open(NEW, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=top), "wb") as file:
-        file.write(json.dumps([words, settings, listing.files, listing.attributes]).encode())
+        file.write(json.dumps([words, settings, listing.files, attributes]).encode())
         file.flush()
         os.fsync(file.fileno())
     with suppress(FileNotFoundError, IsADirectoryError):

@@ -4,16 +4,20 @@ import os
 import stat
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext, suppress
+from functools import lru_cache
 from pathlib import Path
 
 from flota.base.files import path_checks
 from flota.base.files.descriptors import Closing
-from flota.worker.kept_files.writes import digest_in_use
+from flota.worker.kept_files.writes import Digests, remembered_digest
 from flota.worker.runtime.execution.monitor import Record
 from flota.worker.runtime.filesystem import mounts
 from flota.worker.runtime.filesystem.rootfs import ContainerPaths
 from flota.worker.runtime.security.user_namespace import UserNamespace
 from flota.worker.runtime.security.users import Account
+
+# The digests of touched files are remembered for this many layers.
+_REMEMBERED_LAYERS = 256
 
 
 def mount_writable(
@@ -54,9 +58,15 @@ def is_unchanged(upper: Path, file: str, status: os.stat_result, original: Path)
             known = os.fstat(pinned)
         if (stat.S_IFMT(known.st_mode), known.st_size) == (stat.S_IFMT(status.st_mode), status.st_size):
             return known.st_mtime_ns == status.st_mtime_ns or (
-                digest_in_use(upper, path, status.st_size) == digest_in_use(original, path, status.st_size)
+                remembered_digest(_digests(upper), upper, path, status)
+                == remembered_digest(_digests(original), original, path, known)
             )
     return False
+
+
+@lru_cache(maxsize=_REMEMBERED_LAYERS)
+def _digests(top: Path) -> Digests:
+    return {}
 
 
 def give_files(top: Path, account: Account, users: UserNamespace | None) -> None:

@@ -61,6 +61,8 @@ class Order(NamedTuple):
     restores: bool = False
     # When the runtime began to create the new container, in nanoseconds.
     created: int = 0
+    # As in `Listing`.
+    given_up: Sequence[str] = ()
 
 
 def _new_file() -> str:
@@ -252,7 +254,9 @@ def refresh(order: Order, content: int, list_file: ListFile) -> None:
     unsettled |= {path: old.files[path]._replace(digests=[*{*old.files[path].digests, _UNSETTLED}]) for path in gone}
     if unsettled or altered:
         between = old.version._replace(kind=version.kind, id="")
-        both = Listing(between, old.files | unsettled, old.attributes | dict.fromkeys(altered, _UNSETTLED))
+        both = Listing(
+            between, old.files | unsettled, old.attributes | dict.fromkeys(altered, _UNSETTLED), old.given_up
+        )
         list_file.write(both, is_final=order.is_final)
     for path in gone:
         if _present(path) in old.files[path].replaceable:
@@ -265,7 +269,8 @@ def refresh(order: Order, content: int, list_file: ListFile) -> None:
             _give_attributes(path, content, found[path])
         new |= {path: entry for path, entry in old.files.items() if not is_free(path)}
         attributes |= {path: one for path, one in old.attributes.items() if not is_free(path)}
-        list_file.write(_finish(content, found, Listing(version, new, attributes), old, stale), is_final=order.is_final)
+        final = _finish(content, found, Listing(version, new, attributes, tuple(order.given_up)), old, stale)
+        list_file.write(final, is_final=order.is_final)
 
 
 def _empty_files(mount_points: Sequence[str], created: int) -> dict[str, Entry]:

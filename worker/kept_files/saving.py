@@ -12,7 +12,9 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import KeptPath
 from flota.worker.kept_files import left_files, own_copies, saved, written_copies
 from flota.worker.kept_files.carry_over import of_running
+from flota.worker.kept_files.list_files import has_listing
 from flota.worker.kept_files.places import Places, holds_files, own_directory
+from flota.worker.kept_files.writes import has_writes
 from flota.worker.runtime.filesystem.directories import Directories
 from flota.worker.volumes.store import Volumes
 
@@ -80,5 +82,7 @@ class Saving:
 
 def has_changed(data: Path) -> bool:
     """Whether a VOLUME's directory has other files than the image has put there. Raises OSError."""
+    if has_listing(data):
+        return has_writes(data)
     # The last change of the parent is the end of that copy, which deletes a marker there (volumes/filling.py).
     return exists(data) and holds_files(data, after=data.parent.stat().st_mtime_ns)

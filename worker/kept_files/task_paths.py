@@ -93,7 +93,7 @@ class TaskPaths:
         Such a volume may have empty files and directories, so it stays while a task could pass it on.
         """
         task = self._task()
-        held = {*kept_paths.held(self._reported), *kept_paths.held(kept_paths.inherited(task.inherited_volumes))}
+        held = kept_paths.held(self._reported or kept_paths.inherited(task.inherited_volumes))
         for path, name in sorted(self.volumes(prepared)):
             if mount_at(path, task.spec.container.mounts) is None and path not in held and name not in of_others():
                 await self._files.volumes.remove_if_unwritten(name)

@@ -47,20 +47,20 @@ class Writes:
         return bool(self.folders) or self.has_others
 
 
-def has_writes(data: Path, *, with_hidden: bool = False) -> bool:
-    """Whether the directory is written. What a mount hides from the program counts only `with_hidden`."""
+def has_writes(data: Path, *, with_given_up: bool = False) -> bool:
+    """Whether the directory is written. What the service has given up counts only `with_given_up`."""
     listing = read_listing(data)
-    return _Search(data, listing, {}, () if with_hidden else listing.version.mount_points).has_any("")
+    return _Search(data, listing, {}, () if with_given_up else listing.given_up).has_any("")
 
 
 def has_writes_in(data: Path, listing: Listing, folder: str) -> bool:
     """Whether a folder of the volume is written."""
-    return _Search(data, listing, {}, listing.version.mount_points).has_any(folder)
+    return _Search(data, listing, {}, ()).has_any(folder)
 
 
 def find(data: Path, listing: Listing, digests: Digests) -> Writes:
-    """Return the writes that the program sees. `digests` remembers the touched files from call to call."""
-    search = _Search(data, listing, digests, listing.version.mount_points)
+    """Return the writes that the service needs. `digests` remembers the touched files from call to call."""
+    search = _Search(data, listing, digests, listing.given_up)
     if not listing.files:
         return Writes(has_others=search.has_any(""))
     found, with_code = Writes(), _folders_with_code(listing)
@@ -73,8 +73,9 @@ def find(data: Path, listing: Listing, digests: Digests) -> Writes:
             if (is_listed or not found.has_others) and search.is_written(path):
                 found.has_others = True
                 found.edited += [path] * is_listed
-    found.has_others |= len(found.folders) > MAX_NAMES
-    return Writes(sorted(found.folders)[:MAX_NAMES], sorted(found.edited)[:MAX_NAMES], found.has_others)
+    folders = sorted(set(found.folders) - set(listing.version.mount_points))[:MAX_NAMES]
+    found.has_others |= len(folders) < len(found.folders)
+    return Writes(folders, sorted(found.edited)[:MAX_NAMES], found.has_others)
 
 
 def _folders_with_code(listing: Listing) -> set[str]:
@@ -119,17 +120,22 @@ class _Search:
             status, known = os.lstat(f"{self.data}/{path}"), self.listing.files.get(path)
             if not status.st_size or known is None or known.size != status.st_size:
                 return bool(status.st_size)
-            return known.mtime_ns != status.st_mtime_ns and self._digest(path, status) not in known.replaceable
+            return (
+                known.mtime_ns != status.st_mtime_ns
+                and remembered_digest(self.digests, self.data, path, status) not in known.replaceable
+            )
         return False
 
-    def _digest(self, path: str, status: os.stat_result) -> str:
-        *state, digest = self.digests.get(path, (0, 0, ""))
-        if state != [status.st_ino, status.st_ctime_ns]:
-            is_settled = status.st_ctime_ns < wall_time_ns() - _SETTLED_NS
-            digest = digest_in_use(self.data, path, status.st_size)
-            if is_settled:
-                self.digests[path] = status.st_ino, status.st_ctime_ns, digest
-        return digest
+
+def remembered_digest(digests: Digests, top: Path, path: str, status: os.stat_result) -> str:
+    """Return the digest of a file that a program may be using. It is read again only after a change."""
+    *state, digest = digests.get(path, (0, 0, ""))
+    if state != [status.st_ino, status.st_ctime_ns]:
+        is_settled = status.st_ctime_ns < wall_time_ns() - _SETTLED_NS
+        digest = digest_in_use(top, path, status.st_size)
+        if is_settled:
+            digests[path] = status.st_ino, status.st_ctime_ns, digest
+    return digest
 
 
 def digest_in_use(top: Path, path: str, size: int) -> str:

@@ -49,6 +49,7 @@ from flota.worker.volumes.filling import copy_up, note_seed
 from flota.worker.volumes.identities import Identities, is_marked, refusal
 from flota.worker.volumes.record import BrokenVolume as BrokenVolume
 from flota.worker.volumes.record import Volume as Volume
+from flota.worker.volumes.transfer.tree import list_of
 from flota.worker.volumes.unreadable_files import UnreadableFiles
 from flota.worker.volumes.users import ServiceUsers, no_services
 from flota.worker.volumes.write_errors import WriteErrors
@@ -222,7 +223,10 @@ class Volumes:
         return volume
 
     def _renew(self, volume: Volume) -> Volume:
-        self.mountpoint(volume.name).mkdir(0o755, exist_ok=True)
+        (data := self.mountpoint(volume.name)).mkdir(0o755, exist_ok=True)
+        if not volume.options and not has_data(data):
+            # The listed files would count as deleted by a task.
+            list_of(data).unlink(missing_ok=True)
         self.write(renewed := replace(volume, created=datetime.now(UTC).isoformat(), epoch=0, serial=0))
         return renewed
 

@@ -35,8 +35,9 @@ async def name_left_files(session: Session, stack: str, tasks: Sequence[Task], r
     The implicit volumes that those use have a finding. The unwritten ones are about to be deleted.
     """
     reports = [(task, kept) for task in tasks for kept in kept_paths.reported(task.status.container).values()]
-    written = {kept.volume for _, kept in reports if kept_paths.is_held(kept)}
-    used = {kept.volume for task, kept in reports if is_wanted(task) or kept.volume not in written}
+    with_files = {kept.volume for _, kept in reports if kept_paths.is_held(kept) or kept.has_given_up_files}
+    used = {kept.volume for task, kept in reports if is_wanted(task) and kept_paths.is_held(kept)}
+    used |= {kept.volume for _, kept in reports} - with_files
     try:
         volumes = (await planned(session, stack)).volumes
     except grpc.aio.AioRpcError as error:

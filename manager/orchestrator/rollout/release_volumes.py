@@ -27,7 +27,12 @@ def release_volumes(service: Service, task: Task, tables: ReadTables) -> list[Mo
     ):
         return []
     # A new volume must be empty when it receives the files of the image's VOLUME from the replica.
-    receiving = image_volumes.paths_at_risk(image_volumes.holder_of(service, tables), spec.task)
+    holder = image_volumes.holder_of(service, tables)
+    receiving = image_volumes.paths_at_risk(holder, spec.task) + [
+        target_of(mount)
+        for _, mount in image_volumes.hiding_mounts(holder, spec.task)
+        if holder is not None and image_volumes.is_empty_volume(mount, holder, tables)
+    ]
     local = homes.local_volumes(task, tables)
     followed = {claim.name for claim in homes.volume_claims(task, tables)}
 

@@ -2564,6 +2564,7 @@ class KeptPath(_message.Message):
     REPLACED_VOLUME_FIELD_NUMBER: _builtins.int
     WRITTEN_FOLDERS_FIELD_NUMBER: _builtins.int
     HAS_OTHER_WRITES_FIELD_NUMBER: _builtins.int
+    HAS_GIVEN_UP_FILES_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """The path in the container."""
     volume: _builtins.str
@@ -2576,6 +2577,8 @@ class KeptPath(_message.Message):
     """The volume that has the edited files which this task's start has replaced."""
     has_other_writes: _builtins.bool
     """Something is written outside those folders."""
+    has_given_up_files: _builtins.bool
+    """A mount hides files that the service no longer needs. They do not count as written, but the volume stays."""
     @_builtins.property
     def edited_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The files of the image or the commit that a task has changed. `path` itself stands for unknown ones."""
@@ -2596,10 +2599,11 @@ class KeptPath(_message.Message):
         replaced_volume: _builtins.str = ...,
         written_folders: _abc.Iterable[_builtins.str] | None = ...,
         has_other_writes: _builtins.bool = ...,
+        has_given_up_files: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "place", b"place", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "edited_files", b"edited_files", "has_other_writes", b"has_other_writes", "kind", b"kind", "path", b"path", "place", b"place", "replaced_volume", b"replaced_volume", "state", b"state", "volume", b"volume", "written_folders", b"written_folders"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "edited_files", b"edited_files", "has_given_up_files", b"has_given_up_files", "has_other_writes", b"has_other_writes", "kind", b"kind", "path", b"path", "place", b"place", "replaced_volume", b"replaced_volume", "state", b"state", "volume", b"volume", "written_folders", b"written_folders"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_place: _TypeAlias = _typing.Literal["volume", "directory"]  # noqa: Y015
     _WhichOneofArgType_place: _TypeAlias = _typing.Literal["place", b"place"]  # noqa: Y015

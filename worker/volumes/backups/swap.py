@@ -75,8 +75,7 @@ def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
             origins.record(restored.parent, volume, former)
         # The former data is kept, so the restored data may replace its copies and backups.
         histories.supersede(kept, restored)
-        # An import has no list. Its files take the place of the former ones, so it keeps their list.
-        list_files.copy(restored, data)
+        list_files.hand_over(restored, data)
         restored.rename(data)
         sync_directory(data.parent)
     failure_marks.move(restored.parent, data.parent)

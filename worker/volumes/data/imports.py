@@ -19,6 +19,7 @@ from flota.base.files.durable_files import sync_directory
 from flota.base.processes import programs
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.volume_data_pb2 import DataProgress, ImportResult, ImportStart, ImportState
+from flota.worker.kept_files import list_files
 from flota.worker.volumes import histories, import_records, space, storage_markers
 from flota.worker.volumes.calls import described
 from flota.worker.volumes.copy_store import Copies
@@ -130,6 +131,7 @@ class Imports:
         storage_markers.forget(directory)
         import_records.forget(directory)
         histories.copy(data, new / "_data")
+        list_files.hand_over(new / "_data", data)
         # The record comes first, because files without one could not be imported again.
         import_records.move(new, directory)
         # A rename replaces only an empty directory.

@@ -10,6 +10,7 @@ from flota.manager.findings.data import restored_files
 from flota.manager.operations.admission.image_volumes import FilesAtRisk
 from flota.manager.operations.services import services
 from flota.manager.orchestrator.model.tasks import leave_image_volumes_out, make_command
+from flota.manager.orchestrator.rollout.release_volumes import release_volumes
 from flota.manager.problems.rules.services import _volume_renewal
 from flota.manager.problems.rules.volumes import unprotected_implicit_volumes
 from flota.specs.services.task_templates import example_task
@@ -225,3 +226,26 @@ async def test_a_node_that_has_gone_back_to_0_12_0_is_believed(swarm):
     _, task = await with_report(swarm, state="STATE_UNWRITTEN")
     task.status.container.held_volumes.append("/app")
     assert kept_paths.reported(task.status.container)["/app"].state == KeptPath.STATE_WRITTEN
+
+
+@pytest.mark.parametrize(
+    ("mount", "is_hidden"),
+    [("type: TYPE_VOLUME source: 'up'", False), ("type: TYPE_TMPFS", False), ("type: TYPE_BIND source: '/srv'", True)],
+)
+async def test_a_mount_that_receives_no_files_says_what_it_hides(swarm, mount, is_hidden):
+    before, _ = await with_report(swarm, written_folders=["/app/up"])
+    (after := copy(before)).spec.task.container.CopyFrom(
+        spec("web", with_mount(f"{mount} target: '/app/up'")).task.container
+    )
+    assert ["hides the files" in one for one in restored_files(swarm.store, before, after)] == [True] * is_hidden
+
+
+@pytest.mark.parametrize("folders", [[], ["/app/up"]])
+async def test_a_release_command_leaves_a_volume_empty_that_receives_a_folder(swarm, folders):
+    before, _ = await with_report(swarm, written_folders=folders)
+    (after := copy(before)).spec.task.container.CopyFrom(
+        spec("web", with_mount("type: TYPE_VOLUME source: 'up' target: '/app/up'")).task.container
+    )
+    after.release_without_volumes.SetInParent()
+    after.spec.release.command.append("migrate")
+    assert [one.source for one in release_volumes(after, example_task(after, 1), swarm.store)] == ["up"] * (not folders)

@@ -1,6 +1,8 @@
 """Shipped files that a service returns to are newer than those before them."""
 
+import errno
 import os
+from unittest.mock import patch
 
 import pytest
 
@@ -76,3 +78,11 @@ def test_an_update_leaves_the_times_of_an_earlier_releases_files_and_of_other_im
     service = Service(spec={"task": {"container": {"mounts": [mount_of("1"), other]}}})
     note_shipped_times(service, ServiceSpec(task={"container": {"mounts": [mount_of("1")]}}), 1000)
     assert not service.shipped_times
+
+
+async def test_a_rollback_starts_on_a_full_disk(tmp_path):
+    node = Node(tmp_path)
+    node.ship("good", 1000)
+    node.deploy("good", 9000)
+    with patch.object(dated_layers, "sync_file_system", side_effect=OSError(errno.ENOSPC, "full")):
+        assert (await node.start("good", "t1"), node.copies) == (1000, 0)

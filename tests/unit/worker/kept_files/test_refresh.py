@@ -10,11 +10,15 @@ from unittest.mock import patch
 import pytest
 
 from flota.base.files.descriptors import Closing
-from flota.worker.kept_files import list_files, refresh, writes
+from flota.specs.syntax.mounts import parse_mount
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import KeptPath
+from flota.worker.kept_files import list_files, new_mounts, refresh, writes
 from flota.worker.kept_files.list_files import has_listing, read_listing
 from flota.worker.kept_files.listing import NEW, Kind, Version
 from flota.worker.kept_files.refresh import ASIDE, Mode, Order
 from flota.worker.volumes.copy_up import LIST_FOLDER, has_data
+from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer.tree import list_of
 from tests.unit.worker.kept_files.files import read, write
 
@@ -37,22 +41,30 @@ def is_final(request, monkeypatch):
     return IS_FINAL
 
 
-def run(mode, content, data, version, created=0):
+def run(mode, content, data, version, created=0, given_up=()):
     with Closing(os.open(content, os.O_RDONLY)) as source, list_files.opened(data) as list_file, chdir(data):
         former = list_file.read().version
         # The older form has no digest of the secrets, so the leader gives it.
         restores = version.restores(former._replace(secrets=former.secrets or "same"))
-        order = Order(mode, version, IS_FINAL, restores, created)
+        order = Order(mode, version, IS_FINAL, restores, created, given_up)
         refresh.refresh(order, source, list_file)
 
 
 def update(
-    data, files, settings="", mode=Mode.REPLACE, mount_points=(), created=0, kind=Kind.IMAGE_FILES, secrets="same"
+    data,
+    files,
+    settings="",
+    mode=Mode.REPLACE,
+    mount_points=(),
+    created=0,
+    kind=Kind.IMAGE_FILES,
+    secrets="same",
+    given_up=(),
 ):
     content = data.parent / f"image-{id(files)}"
     if not content.exists():
         write(content, files)
-    run(mode, content, data, Version(kind, content.name, tuple(mount_points), settings, secrets), created)
+    run(mode, content, data, Version(kind, content.name, tuple(mount_points), settings, secrets), created, given_up)
 
 
 def found_in(data, digests=None):
@@ -137,7 +149,7 @@ def test_the_files_of_the_image_that_a_mount_hides_are_no_writes(tmp_path, noted
     update(data, TWO)
     assert (read(data), read(data / ASIDE), writes.has_writes(data)) == (TWO, {}, False)
     update(write(data, {"conf": "mine"}), TWO, mount_points=["conf"])
-    assert (writes.has_writes(data), writes.has_writes(data, with_hidden=True)) == (False, True)
+    assert writes.has_writes(data)
 
 
 def test_a_copy_that_fills_the_disk_is_deleted(tmp_path):
@@ -367,6 +379,7 @@ def test_a_touched_file_is_read_once(tmp_path, monkeypatch):
         ({"var/cache/prod/page": "1", "uploads/2027/photo": "1"}, ["uploads", "var"], False),
         ({"storage/views/page": "1"}, ["storage/views"], False),
         ({"code/cache/page": "1", "empty/lock": ""}, ["code/cache"], False),
+        ({"bound/file": "1"}, [], True),
         ({"storage/key": "1"}, [], True),
         ({"code/votes.log": "1", "cache/page": "1"}, ["cache"], True),
         ({"mounted/file": "1", "var/mounted/file": "1"}, [], False),
@@ -375,7 +388,12 @@ def test_a_touched_file_is_read_once(tmp_path, monkeypatch):
 )
 def test_only_folders_that_a_mount_can_replace_are_named(tmp_path, written, folders, has_others):
     files = {"code/app": "1", "storage/views/.gitignore": "*", "storage/logs/.gitignore": "*"}
-    update(data := write(tmp_path / "data", {}), files, mount_points=["mounted", "var/mounted"])
+    update(
+        data := write(tmp_path / "data", {}),
+        files,
+        mount_points=["mounted", "var/mounted", "bound"],
+        given_up=["mounted", "var/mounted"],
+    )
     (data / "link").symlink_to(write(tmp_path / "outside", {"file": "1"}))
     found = found_in(write(data, written))
     assert (found.folders, found.has_others, writes.has_writes(data)) == (folders, has_others, bool(found))
@@ -406,3 +424,49 @@ def test_a_deleted_folder_stays_deleted_and_a_new_empty_one_arrives(tmp_path):
     (write(tmp_path / f"image-{id(second)}", second) / "empty").mkdir()
     update(data, second)
     assert sorted(set(os.listdir(data)) - {LIST_FOLDER}) == ["empty", "main"]
+
+
+@pytest.mark.parametrize("imported", [{"upload": "photo"}, ONE | WRITES])
+def test_an_import_keeps_its_files_and_gets_the_code_that_it_lacks(tmp_path, imported):
+    list_files.convert(data := used(tmp_path))
+    list_files.hand_over(arriving := write(tmp_path / "new/_data", imported), data)
+    shutil.rmtree(data)
+    assert not read_listing(arriving.rename(data)).version.id
+    update(data, ONE)
+    assert read(data) == ONE | imported
+
+
+@pytest.mark.parametrize(
+    ("mount", "present", "is_given_up"),
+    [
+        ("type=tmpfs", {}, True),
+        ("source=up", {}, True),
+        ("source=up", {".gitignore": "*"}, True),
+        ("source=up", {"photo": "1"}, True),
+        ("source=up", {"other": "2"}, False),
+        ("source=up,volume-nocopy", {}, False),
+        ("type=bind,source=/srv", {}, False),
+    ],
+)
+async def test_hidden_files_are_given_up_only_if_they_are_disposable_or_copied(
+    tmp_path, monkeypatch, mount, present, is_given_up
+):
+    async def copy_up(source, target, merges):
+        shutil.copytree(source, target, dirs_exist_ok=True)
+
+    monkeypatch.setattr(new_mounts, "copy_up", copy_up)
+    volumes, kept = Volumes(tmp_path), KeptPath(path="/app", volume="code")
+    update(data := write(volumes.mountpoint("code"), {}), ONE)
+    write(data, {"uploads/photo": "1"})
+    target = write(volumes.mountpoint("up"), present)
+    task = Task(spec={"container": {"mounts": [parse_mount(f"{mount},target=/app/uploads")]}})
+    update(data, ONE, mount_points=["uploads"], given_up=await new_mounts.settle(volumes, task, kept))
+    assert (writes.has_writes(data), writes.has_writes(data, with_given_up=True)) == (not is_given_up, True)
+    assert read(target) == present | ({"photo": "1"} if is_given_up and "up" in mount else {})
+    # What the program deletes from the volume does not come back.
+    (target / "photo").unlink(missing_ok=True)
+    assert (await new_mounts.settle(volumes, task, kept), "photo" in read(target)) == (
+        ("uploads",) * is_given_up,
+        False,
+    )
+    assert await new_mounts.settle(volumes, Task(), kept) == ()
