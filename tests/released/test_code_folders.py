@@ -22,6 +22,7 @@ def test_the_list_leaves_the_folder_of_a_running_task_and_of_a_restored_backup(t
     (python := tmp_path / "final/bin/python").parent.mkdir(parents=True)
     python.write_text(f'#!/bin/sh\nPYTHONPATH={INJECTION} exec {CURRENT}/bin/python "$@"\n')
     python.chmod(0o755)
+    python.with_name("flota").symlink_to(CURRENT / "bin/flota")
 
     def install_previous(root):
         for name in ("m1", "w1"):
@@ -39,6 +40,7 @@ def test_the_list_leaves_the_folder_of_a_running_task_and_of_a_restored_backup(t
         shop.run("echo photo >/app/upload; echo edit >>/app/seed; echo row >>/shop.db")
         wait_until(shop.is_tied, "the record", 60, step=1)
         [volume] = [name for name in m1.flota("volume", "ls", "-q").split() if ".app-" in name]
+        (tmp_path / "backups").mkdir()
         m1.exec(["flota", "secret", "create", "password", "-"], input="secret")
         m1.flota(
             "backup",

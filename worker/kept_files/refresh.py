@@ -157,10 +157,13 @@ def _overwrite(path: str, content: int, known: Sequence[str], wanted: str) -> No
 
 
 def _remove(path: str, is_kept: Callable[[str], bool]) -> None:
-    """Delete a file, and the directories that only it has needed."""
-    os.unlink(path)
+    """Delete a file, unless a task has done so, and the directories that only it has needed."""
+    if _status(path) is not None:
+        os.unlink(path)
     for parent in reversed(_from_top(path)[:-1]):
-        if is_kept(parent) or os.listdir(parent):
+        if (status := _status(parent)) is None:
+            continue
+        if not stat.S_ISDIR(status.st_mode) or is_kept(parent) or os.listdir(parent):
             return
         os.rmdir(parent)
 
@@ -258,9 +261,11 @@ def refresh(order: Order, content: int, list_file: ListFile) -> None:
             between, old.files | unsettled, old.attributes | dict.fromkeys(altered, _UNSETTLED), old.given_up
         )
         list_file.write(both, is_final=order.is_final)
+    # git tracks no folder, so one that a commit empties goes, even if it has files there which a task has deleted.
+    needed = found.keys() - (map(os.path.dirname, found) if version.kind is Kind.SHIPPED_FOLDER else ())
     for path in gone:
-        if _present(path) in old.files[path].replaceable:
-            _remove(path, lambda folder: folder in found or folder not in old.attributes or not is_free(folder))
+        if _present(path) in ("", *old.files[path].replaceable):
+            _remove(path, lambda folder: folder in needed or folder not in old.attributes or not is_free(folder))
     put = _overwrite if is_single_file else _put
     for path in stale:
         put(path, content, known[path], new[path].digests[0])

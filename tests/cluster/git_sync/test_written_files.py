@@ -261,7 +261,7 @@ def test_the_writes_stay_in_a_user_namespace(make_lab, tmp_path: Path) -> None:
     assert shop.run("cat /app/main /app/upload /shop.db") == "3 photo photo 1 row row"
     assert shop.run("stat -c %u /app /app/main /app/seed /app/upload /shop.db") == " ".join(["1000"] * 5)
     shop.deploy('"./app:/app"', '"./app:/app", "./app:/new", "./shop.db:/new.db"')
-    assert shop.run("touch /new/a /new.db; stat -c %u /new /new/main /new.db") == "1000 1000 1000"
+    assert shop.run("echo row | tee -a /new/a >>/new.db; stat -c %u /new /new/main /new.db") == "1000 1000 1000"
     removal = m1.exec(["flota", "stack", "rm", "shop"])
     said = removal.stdout + removal.stderr
     assert [part in said for part in ("shop_web.app-", "shop_web.shopdb-")] == [True, True]

@@ -73,6 +73,7 @@ def test_the_list_travels_with_a_move_and_a_backup(make_lab, tmp_path: Path) -> 
     assert shop.run("cd /app; echo photo >upload; echo edit >>seed; ls -A") == "conf main old seed upload"
     wait_until(lambda: "second replica" in refusal(m1), "the node's report")
     [volume] = [name for name in m1.flota("volume", "ls", "-q").split() if ".app-" in name]
+    (tmp_path / "backups").mkdir()
     m1.exec(["flota", "secret", "create", "password", "-"], input="secret")
     m1.flota(
         "backup",

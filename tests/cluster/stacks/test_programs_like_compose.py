@@ -70,17 +70,16 @@ def turn(rng: Random) -> str:
 
 def check_out(folder: Path, before: Files, after: Files) -> None:
     """Change only the files that differ, as git does."""
-    for name in before.keys() | after.keys():
-        if before.get(name) == after.get(name):
-            continue
+    for name in sorted(before.keys() - after.keys()):
         (file := folder / name).unlink(missing_ok=True)
-        if name in after:
-            file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_text(after[name])
-            file.chmod(0o755 if name.endswith(".sh") else 0o644)
         for parent in (one for one in file.parents if folder in one.parents):
             if parent.is_dir() and not any(parent.iterdir()):
                 parent.rmdir()
+    for name, text in sorted(after.items() - before.items()):
+        (file := folder / name).unlink(missing_ok=True)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+        file.chmod(0o755 if name.endswith(".sh") else 0o644)
 
 
 class Tool:

@@ -417,6 +417,14 @@ def test_a_list_that_cannot_be_converted_stays(tmp_path):
     assert read_listing(data) == before
 
 
+def test_a_folder_goes_with_its_last_file_also_if_a_task_has_deleted_that(tmp_path):
+    update(data := write(tmp_path / "data", {}), {"gone/file": "1", "used/file": "1", "main": "1"})
+    for name in ("gone/file", "used/file"):
+        (data / name).unlink()
+    update(write(data, {"used/upload": "1"}), ONE)
+    assert [(data / name).exists() for name in ("gone", "used")] == [False, True]
+
+
 def test_a_deleted_folder_stays_deleted_and_a_new_empty_one_arrives(tmp_path):
     first, second = {"install/setup": "1", "main": "1"}, {"install/setup": "1", "main": "2"}
     update(data := write(tmp_path / "data", {}), first)
