@@ -20,7 +20,7 @@ INJECTION = Path(__file__).parents[1] / "cluster/problems/injection"
 def test_the_list_leaves_the_folder_of_a_running_task_and_of_a_restored_backup(tmp_path):
     previous = disks.install(tmp_path / "previous", "0.12.0")
     (python := tmp_path / "final/bin/python").parent.mkdir(parents=True)
-    python.write_text(f'#!/bin/sh\nPYTHONPATH={INJECTION} exec {CURRENT}/bin/python "$@"\n')
+    python.write_text(f'#!/bin/sh\nFLOTA_TEST_TABLE={tmp_path} PYTHONPATH={INJECTION} exec {CURRENT}/bin/python "$@"\n')
     python.chmod(0o755)
     python.with_name("flota").symlink_to(CURRENT / "bin/flota")
 
