@@ -9,7 +9,6 @@ import math
 import os
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -45,6 +44,8 @@ _BASELINE_INTERVAL = 600.0
 _BASELINES = 12
 # Seconds after which a disk that stays nearly full is examined again, unless it fills further.
 _RECHECK_INTERVAL = 60.0
+# The pause after a search for older versions that has not freed enough is this many times as long as that search.
+_SEARCH_PAUSE_FACTOR = 20
 # The reported problem lists each item that takes at least a tenth of the used space.
 _NAMED_SHARE = 10
 
@@ -99,12 +100,11 @@ class DiskGuard:
     async def run(self) -> None:
         """Runs until cancelled. Raises OSError."""
         now = asyncio.get_running_loop().time
-        examination, of_volumes = _Due(), _Due()
+        examination, of_versions = _Due(), _Due()
         while True:
-            has_own_disk = await asyncio.to_thread(self._volumes_have_own_disk)
-            if has_own_disk and now() >= of_volumes.at and not await self._delete_older_versions():
-                of_volumes = _Due(now() + _RECHECK_INTERVAL)
             spaces = await self._shrink_archive()
+            if (began := now()) >= of_versions.at and not await self._delete_older_versions():
+                of_versions = _Due(now() + max(_MAX_POLL, _SEARCH_PAUSE_FACTOR * (now() - began)))
             if any(space.free < space.reserve for space in spaces):
                 if examination.is_reached(now(), spaces):
                     levels = [min(space.free, space.reserve) - space.reserve // 4 for space in spaces]
@@ -154,11 +154,7 @@ class DiskGuard:
 
     async def _relieve(self) -> bool:
         """Try to free space. Returns False if nothing more can be done."""
-        try:
-            async with asyncio.timeout(_COLLECT_TIMEOUT):
-                await self._collect()
-        except (OSError, FlotaError) as error:
-            _log.warning("cannot collect caches on a disk that is nearly full", reason=repr(error))
+        await self._collect_caches()
         await self._delete_older_versions()
         for seconds in (_QUICK_LIMIT, TIME_LIMIT):
             if await asyncio.to_thread(self._scarce) is None:
@@ -171,26 +167,32 @@ class DiskGuard:
         await self._report_causes()
         return False
 
-    async def _delete_older_versions(self) -> bool:
-        """Relieve the volumes' disk if it is nearly full, and return whether it has room."""
+    async def _collect_caches(self) -> None:
+        try:
+            async with asyncio.timeout(_COLLECT_TIMEOUT):
+                await self._collect()
+        except (OSError, FlotaError) as error:
+            _log.warning("cannot collect caches on a disk that is nearly full", reason=repr(error))
 
-        def has_room(factor: float = RELIEF) -> bool:
-            return all(space.free >= space.reserve * factor for space in _spaces_of(self._volumes.directory))
+    async def _delete_older_versions(self) -> bool:
+        """Free the volumes' disk while it could be under pressure, and return whether it has room."""
+
+        def has_room() -> bool:
+            return all(space.free >= space.reserve * RELIEF for space in _spaces_of(self._volumes.directory))
 
         try:
-            if not await asyncio.to_thread(has_room, 1):
-                await older_versions.give_way(self._volumes, has_room)
-            return await asyncio.to_thread(has_room, 1)
+            if await asyncio.to_thread(has_room):
+                return True
+            if versions := await asyncio.to_thread(older_versions.find, self._volumes):
+                if await asyncio.to_thread(self._shares_disk, self._volumes.directory):
+                    await self._collect_caches()
+                await older_versions.give_way(self._volumes, versions, has_room)
+            return await asyncio.to_thread(has_room)
         except FileNotFoundError:
             return True
         except OSError as error:
             _log.warning("cannot delete older versions of saved files", reason=str(error))
             return False
-
-    def _volumes_have_own_disk(self) -> bool:
-        with suppress(OSError):
-            return self._volumes.directory.stat().st_dev != self._state.stat().st_dev
-        return False
 
     async def _evict_one(self, layers: Sequence[DiskItem]) -> bool:
         """Evict the task that fills the disk, if there is one; False if there is none."""

@@ -8,7 +8,7 @@ import os
 import re
 import stat
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -29,7 +29,7 @@ _MARK = storage_markers.ATTRIBUTE.replace(".mark", ".version-of")
 _NEWER, _OLDER = b">", b"<"
 
 
-class _Version(NamedTuple):
+class OlderVersion(NamedTuple):
     # The ctime, which is when the file was renamed.
     since: int
     volume: str
@@ -44,13 +44,18 @@ def mark(file: str, name: str, *, is_newer: bool) -> None:
         os.setxattr(file, _MARK, (_NEWER if is_newer else _OLDER) + os.fsencode(name), follow_symlinks=False)
 
 
-async def give_way(volumes: Volumes, has_room: Callable[[], bool]) -> None:
-    """Delete older versions, the oldest first, until the disk `has_room`, which may block. Raises OSError."""
+def find(volumes: Volumes) -> list[OlderVersion]:
+    """Return the versions that may be deleted, the oldest first. Blocks. Raises OSError."""
+    names = [volume.name for volume in volumes.all() if _collects_versions(volume)]
+    return sorted(one for name in names for one in _spare(name, volumes.mountpoint(name)))
+
+
+async def give_way(volumes: Volumes, versions: Iterable[OlderVersion], has_room: Callable[[], bool]) -> None:
+    """Delete the versions in order until the disk `has_room`, which may block. Raises OSError."""
 
     def delete() -> dict[str, int]:
         deleted = defaultdict[str, int](int)
-        names = [volume.name for volume in volumes.all() if _collects_versions(volume)]
-        for version in sorted(one for name in names for one in _spare(name, volumes.mountpoint(name))):
+        for version in versions:
             if has_room():
                 break
             with suppress(OSError):
@@ -76,22 +81,22 @@ def _collects_versions(volume: Volume) -> bool:
     return DELETED_VERSIONS in volume.labels and (is_merged(volume.name) or is_of_replaced_files)
 
 
-def _spare(volume: str, data: Path) -> Iterator[_Version]:
+def _spare(volume: str, data: Path) -> Iterator[OlderVersion]:
     """Yield the versions that are not the newest file of their name."""
     for folder, _, names in walk(data):
-        by_name, present = defaultdict[str, list[_Version]](list), set(names)
+        by_name, present = defaultdict[str, list[OlderVersion]](list), set(names)
         for path in (f"{folder}/{name}" for name in names if VERSION.fullmatch(name)):
             with suppress(OSError):
                 value, status = os.getxattr(path, _MARK, follow_symlinks=False), os.lstat(path)
                 inside = os.path.relpath(path, data)
-                version = _Version(status.st_ctime_ns, volume, inside, status.st_ino, value.startswith(_NEWER))
+                version = OlderVersion(status.st_ctime_ns, volume, inside, status.st_ino, value.startswith(_NEWER))
                 by_name[os.fsdecode(value[1:])].append(version)
         for name, versions in by_name.items():
             *older, last = sorted(versions, key=lambda one: int(one.path.rpartition(".~")[2].removesuffix("~")))
             yield from older if last.is_newer or name not in present else versions
 
 
-def _delete(data: Path, version: _Version) -> bool:
+def _delete(data: Path, version: OlderVersion) -> bool:
     """Delete the file, unless a container that mounts the volume has changed it meanwhile."""
     folder, name = os.path.split(version.path)
     with Closing(mounts.open_inside(data, folder or ".", os.O_RDONLY | os.O_DIRECTORY)) as parent:

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from flota.integrations.restic.snapshots import unreadable_text
 from flota.manager.homes.placement.homes import awaited_copies
+from flota.manager.homes.placement.image_volumes import holder_of, kept_at
 from flota.manager.homes.placement.lost_volumes import of_copies
 from flota.manager.problems.model import (
     ADVICE,
@@ -39,8 +40,9 @@ from flota.specs.volumes.implicit import implicit_mounts
 from flota.specs.volumes.shipped_files import READ_ONLY, lasting_writes, may_offer_cache, shipped_at
 from flota.specs.volumes.volume_moves import is_unfinished
 from flota.specs.volumes.writers import written_alone
+from flota.specs.volumes.written_folders import folder_remedies, listed
 from flota.v1.backups_pb2 import BackupStatus
-from flota.v1.objects_pb2 import Service, VolumeHome, VolumeMove
+from flota.v1.objects_pb2 import Service, Task, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import Mount
 
 COPIES_BEHIND = Code(
@@ -357,7 +359,11 @@ def unprotected_implicit_volumes(view: View, service: Service) -> Findings:
     for mount in implicit_mounts(service):
         if not is_copied(mount) and mount_at(mount.target, mounts) is None:
             text = f"implicit volume {mount.source} of service {name} has neither a copy nor a backup"
-            yield UNPROTECTED.problem(service, text, _as_data_or_cache(service, mount.target), part=mount.target)
+            kept = kept_at(holder_of(service, view.store) or Task(), mount.target)
+            fix = _as_data_or_cache(service, mount.target)
+            if kept.written_folders and not kept.has_other_writes:
+                fix = f"it has files in {listed(kept.written_folders)}: {folder_remedies(kept.written_folders)}"
+            yield UNPROTECTED.problem(service, text, fix, part=mount.target)
 
 
 def _as_data_or_cache(service: Service, path: str) -> Wording:

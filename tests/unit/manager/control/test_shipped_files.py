@@ -85,7 +85,7 @@ def test_a_cache_is_offered_only_if_it_risks_no_other_data(other, is_offered):
     service.spec.task.container.mounts.append(parse_mount(f"{other},target=/db"))
     service.implicit_volumes.update({"/app": "web.app-0123456789ab", "/cache": "web.cache-0123456789ab"})
     assert ("lost_after" in disposable_writes(service.spec)) == is_offered
-    problems = list(unprotected_implicit_volumes.check(Mock(), service))
+    problems = list(unprotected_implicit_volumes.check(Mock(**{"store.tasks.by.return_value": []}), service))
     assert len(problems) == 2 * ("copies" not in other)
     for problem in problems:
         assert ("--lost-after" in problem.fix) == is_offered
@@ -201,6 +201,8 @@ async def test_a_new_version_and_a_crash_loop_name_the_written_folders_in_one_li
     (after := copy(before)).spec.task.container.CopyFrom(spec("web", wanted).task.container)
     assert [named in one for one in restored_files(swarm.store, before, after)] == [True] * bool(named)
     assert "/app/cache, /app/up" in _volume_renewal(before, task)
+    [advice] = unprotected_implicit_volumes.check(Mock(store=swarm.store), before)
+    assert "/app/cache, /app/up" in str(advice.fix)
 
 
 @pytest.mark.parametrize(

@@ -146,7 +146,7 @@ async def test_a_snapshot_that_shares_the_volumes_blocks_is_not_kept(node, monke
 
 @pytest.mark.needs("restic")
 async def test_a_failed_backup_leaves_no_snapshot_and_the_next_has_its_changes(node, monkeypatch):
-    async def fail(*_):
+    async def fail(*_, **__):
         raise ResticError("the target is full")
 
     await node.back_up()
