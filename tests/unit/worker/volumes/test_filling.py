@@ -54,47 +54,19 @@ def test_only_a_merge_fills_a_volume_around_its_mount_points(image, data, merges
 
 
 @pytest.mark.needs("root")
-@pytest.mark.parametrize(
-    ("keeps_owners", "present", "of_image", "owner"),
-    [(True, 7, 0, 7), (True, 0, 8, 8), (True, 7, 8, 8), (False, 7, 0, 0)],
-)
-def test_a_new_image_takes_no_directory_back_for_root(image, data, keeps_owners, present, of_image, owner):
-    (data / "inner").mkdir()
-    for name in (".", "inner"):
-        os.chown(data / name, present, present)
-        os.chown(image / name, of_image, of_image)
-    fill(image, data, merges=True, keeps_owners=keeps_owners)
-    assert [(data / name).stat().st_uid for name in (".", "inner")] == [owner, owner]
-    assert (data / "inner/conf").exists()
-
-
-@pytest.mark.needs("root")
-@pytest.mark.parametrize(
-    ("present", "of_image", "new_owner", "mode"),
-    [(0o777, 0o755, 0, 0o777), (0o700, 0o755, 0, 0o700), (0o755, 0o777, 0, 0o777), (0o777, 0o755, 8, 0o755)],
-)
-def test_a_new_image_resets_no_mode_to_the_default(image, data, present, of_image, new_owner, mode):
-    (data / "inner").mkdir()
-    for name in (".", "inner"):
-        (data / name).chmod(present)
-        (image / name).chmod(of_image)
-        os.chown(image / name, new_owner, new_owner)
-    fill(image, data, merges=True, keeps_owners=True)
-    assert [(data / name).stat().st_mode & 0o777 for name in (".", "inner")] == [mode, mode]
-
-
-@pytest.mark.needs("root")
-@pytest.mark.parametrize(("of_image", "expected"), [(0o775, (7, 0, 0o775)), (0o755, (7, 7, 0o700))])
-def test_a_directory_that_keeps_its_owner_gets_the_access_that_a_new_image_grants(image, data, of_image, expected):
+def test_a_merge_gives_existing_directories_the_owner_and_mode_of_the_image(image, data):
     (data / "inner").mkdir()
     for name in (".", "inner"):
         os.chown(data / name, 7, 7)
         (data / name).chmod(0o700)
-        os.chown(image / name, 0, 0)
-        (image / name).chmod(of_image)
-    fill(image, data, merges=True, keeps_owners=True)
+        (image / name).chmod(0o755)
+    fill(image, data, merges=True)
     found = [(data / name).stat() for name in (".", "inner")]
-    assert [(one.st_uid, one.st_gid, one.st_mode & 0o777) for one in found] == [expected] * 2
+    assert [(one.st_uid, one.st_mode & 0o777) for one in found] == [
+        (image.stat().st_uid, 0o755),
+        ((image / "inner").stat().st_uid, 0o755),
+    ]
+    assert (data / "inner/conf").exists()
 
 
 @pytest.mark.needs("root")
