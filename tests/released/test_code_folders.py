@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab, layout
-from tests.cluster.git_sync.test_written_files import Project
+from tests.cluster.git_sync.shipped_project import Project
 from tests.cluster.labs import fork_commands
 from tests.cluster.waiting import wait_until
 from tests.released import disks

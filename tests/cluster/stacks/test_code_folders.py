@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.git_sync.test_written_files import Project
+from tests.cluster.git_sync.shipped_project import Project
 from tests.cluster.small_disks import small_disk
 from tests.cluster.waiting import wait_until
 

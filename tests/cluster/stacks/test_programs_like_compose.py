@@ -14,9 +14,9 @@ import pytest
 
 from flota.lab import Lab, busybox
 from tests.cluster.stacks.docker_host import DockerHost
-from tests.cluster.stacks.test_files_like_compose import MANUAL
 from tests.cluster.waiting import wait_until
 
+MANUAL = Path(__file__).parents[3] / "docs/reference/storage.md"
 SERVICES = [f"s{number}" for number in range(4)]
 COMMIT, ROLLBACK, VARIABLE, CRASH = "commit", "rollback", "variable", "crash"
 EVENTS = [COMMIT, ROLLBACK, VARIABLE, CRASH, COMMIT, VARIABLE, ROLLBACK, COMMIT, CRASH, COMMIT, ROLLBACK, VARIABLE]
