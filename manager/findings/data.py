@@ -27,7 +27,7 @@ from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.claims import Kind, claims_in, claims_of, volume_kind
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.failover import may_leave
-from flota.specs.volumes.image_volumes import is_given_up, mount_at
+from flota.specs.volumes.image_volumes import is_given_up, mount_at, target_of
 from flota.specs.volumes.shipped_files import WRITE_A_COPY, shipped_at
 from flota.specs.volumes.written_folders import folder_remedies, listed, written_folders
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -62,6 +62,7 @@ def restored_files(tables: ReadTables, before: Service, after: Service) -> Itera
     if after.went_back and is_another(before.spec.task, after.spec.task):
         left += replaced_by(before, tables.tasks.by("service", before.id))
     left += left_given_up(after, tables)
+    left += _left_beneath_mounts(tables, before, after)
     yield from (Finding(text, key="volumes") for text in left)
     if (holder := image_volumes.holder_of(before, tables) if after.implicit_volumes else None) is None:
         return
@@ -87,6 +88,22 @@ def restored_files(tables: ReadTables, before: Service, after: Service) -> Itera
     if folders := written_folders(with_new_code, new.mounts):
         text = f"the new version finds what the former one has written to {listed(folders)}"
         yield Finding(text, remedy=folder_remedies(folders), key="volumes")
+
+
+def _left_beneath_mounts(tables: ReadTables, before: Service, after: Service) -> list[str]:
+    """Name the volumes with the files that a removed mount has hidden, if the service has left those volumes since."""
+    old, new = (set(map(target_of, one.spec.task.container.mounts)) for one in (before, after))
+    if not (removed := old - new) or (holder := image_volumes.holder_of(before, tables)) is None:
+        return []
+    return sorted(
+        {
+            f"the files that a mount has hidden in {path} do not return: they stay in volume {kept.volume}"
+            for task in tables.tasks.by("service", before.id)
+            for path, kept in kept_paths.reported(task.status.container).items()
+            if kept.has_given_up_files and kept.volume != image_volumes.kept_at(holder, path).volume
+            if any(target.startswith(f"{path}/") for target in removed)
+        }
+    )
 
 
 def _edited_files(kept: KeptPath, old: ContainerSpec, new: ContainerSpec) -> Iterator[Finding]:

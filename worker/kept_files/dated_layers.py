@@ -9,25 +9,26 @@ rollback. All tasks share that copy.
 """
 
 import os
-import shutil
 from pathlib import Path
 
 import structlog
 
 from flota.base.background import in_thread
+from flota.base.files.complete_io import raise_if_disk_error
 from flota.base.files.descriptors import Closing
-from flota.base.files.path_checks import exists, matching, walk
+from flota.base.files.path_checks import exists, matching
 from flota.specs.volumes.image_volumes import target_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount
 from flota.worker.files import private_directories
-from flota.worker.images.layers.attributes import set_time
+from flota.worker.runtime.execution import processes
 from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer.system import sync_file_system
 
 _log = structlog.get_logger("tasks")
 _NAME = "dated"
+_COPY_LIMIT = 600.0
 
 
 async def provide(volumes: Volumes, task: Task, mount: Mount, layer: Path, place: Path) -> Path | None:
@@ -44,7 +45,8 @@ async def provide(volumes: Volumes, task: Task, mount: Mount, layer: Path, place
     dated = _directory(volumes) / f"{layer.name}-{time}"
     async with volumes.lock(str(dated)):
         try:
-            await in_thread(_copy, layer, dated, time)
+            if not await in_thread(exists, dated):
+                await _copy(layer, dated, time)
         except OSError as error:
             # A rollback must also start on a full disk.
             _log.warning("shipped files keep their former time", task=task.id, path=mount.target, reason=str(error))
@@ -76,19 +78,33 @@ def _unfinished(dated: Path) -> Path:
     return dated.with_suffix(".part")
 
 
-def _copy(layer: Path, dated: Path, time: int) -> None:
-    if exists(dated):
-        return
-    private_directories.directory(dated.parent)
-    mounts.delete(unfinished := _unfinished(dated))
-    try:
-        # This shares the files' blocks where the file system has reflinks.
-        shutil.copytree(layer, unfinished, symlinks=True)
-        for folder, subfolders, names in walk(unfinished):
+async def _copy(layer: Path, dated: Path, time: int) -> None:
+    """Raises OSError."""
+    unfinished = _unfinished(dated)
+
+    def finish() -> None:
+        for _, subfolders, names, here in os.fwalk(unfinished, onerror=raise_if_disk_error):
             for name in (".", *subfolders, *names):
-                set_time(f"{folder}/{name}", time)
+                os.utime(name, ns=(time, time), dir_fd=here, follow_symlinks=False)
         with Closing(os.open(unfinished, os.O_RDONLY | os.O_DIRECTORY)) as top:
             sync_file_system(top)
         unfinished.rename(dated)
+
+    await in_thread(private_directories.directory, dated.parent)
+    await in_thread(mounts.delete, unfinished)
+    try:
+        command = [
+            "cp",
+            "--recursive",
+            "--no-dereference",
+            "--preserve=mode",
+            "--reflink=auto",
+            "--",
+            str(layer),
+            str(unfinished),
+        ]
+        if (done := await processes.run(command, limit=_COPY_LIMIT)).code:
+            raise OSError(done.output)
+        await in_thread(finish)
     finally:
-        mounts.delete(unfinished)
+        await in_thread(mounts.delete, unfinished)

@@ -96,8 +96,8 @@ def copy(source: Path, target: Path) -> None:
 def hand_over(arriving: Path, data: Path) -> None:
     """Prepare the list of `data` for the directory that is about to take its place.
 
-    An import has no list. It keeps the present one, without the files that it lacks, so that the next refresh adds
-    those and leaves the imported ones alone.
+    Files that arrive without a list keep the present one, less the files that they lack. The next refresh then adds
+    those, and leaves the others alone.
     """
     if has_listing(arriving) or not lexists(list_of(data)):
         copy(arriving, data)

@@ -1,7 +1,7 @@
 """The list as release 0.12.0 keeps it: in a folder among the volume's files, which a tmpfs hides from containers.
 
-Nodes write this form until the upgrade is final, and backups have it for ever. `top` is a descriptor of the volume's
-root. Functions block, and raise OSError.
+Nodes write this form until the upgrade is final, and backups have it for ever. So does an export, which has no place
+beside its files. `top` is a descriptor of the volume's root. Functions block, and raise OSError.
 """
 
 import json
@@ -15,6 +15,7 @@ from flota.worker.volumes.copy_up import LIST_FOLDER
 lazy from flota.v1.types_pb2 import Mount
 
 _LIST = "list"
+PATH = f"{LIST_FOLDER}/{_LIST}"
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
@@ -22,7 +23,7 @@ def exists(top: int) -> bool:
     # A network share may keep root out of the directory.
     with suppress(FileNotFoundError, PermissionError):
         if stat.S_ISDIR(os.lstat(LIST_FOLDER, dir_fd=top).st_mode):
-            return stat.S_ISREG(os.lstat(f"{LIST_FOLDER}/{_LIST}", dir_fd=top).st_mode)
+            return stat.S_ISREG(os.lstat(PATH, dir_fd=top).st_mode)
     return False
 
 
@@ -38,15 +39,20 @@ def read(top: int) -> Listing:
     return Listing.parse(Version(kind, version_id, tuple(mount_points), settings), files, attributes, given_up)
 
 
-def write(top: int, listing: Listing) -> None:
+def encode(listing: Listing) -> bytes:
+    """Return the content of the file PATH."""
     kind, version_id, mount_points, settings, _ = listing.version
     words = " ".join([kind] * (kind is not Kind.IMAGE_FILES) + [version_id, *mount_points]) if version_id else ""
     # Release 0.12.0 keeps such an entry for as long as the mount.
     attributes = listing.attributes | {f"{path}/": "" for path in listing.given_up}
+    return json.dumps([words, settings, listing.files, attributes]).encode()
+
+
+def write(top: int, listing: Listing) -> None:
     with suppress(FileNotFoundError):
         os.unlink(NEW, dir_fd=top)
     with open(os.open(NEW, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=top), "wb") as file:
-        file.write(json.dumps([words, settings, listing.files, attributes]).encode())
+        file.write(encode(listing))
         file.flush()
         os.fsync(file.fileno())
     with suppress(FileNotFoundError, IsADirectoryError):

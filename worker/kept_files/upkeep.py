@@ -9,7 +9,7 @@ from flota.worker.kept_files import dated_layers, list_files
 from flota.worker.volumes.store import Volumes
 
 # Seconds between two searches for unused dated layers.
-_INTERVAL = 3600.0
+_INTERVAL = 300.0
 
 
 class Upkeep:

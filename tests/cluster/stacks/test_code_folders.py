@@ -141,3 +141,36 @@ def test_older_versions_of_saved_files_give_way_on_a_full_disk(make_lab, tmp_pat
         assert not (data / "bundle.~1~").exists()
         assert list(data.glob("bundle.~*~"))
         wait_until(lambda: re.search(r"were deleted \(\d+ so far\)", m1.flota("status", check=False)), "the advice")
+
+
+def test_a_failed_deploy_returns_to_the_hidden_files_and_a_freed_service_leaves_a_drained_node(make_lab, tmp_path):
+    m1 = make_lab(1, 1).nodes["m1"]
+    shop = project(m1, tmp_path)
+    shop.deploy("monitor: 500ms", "monitor: 3s, failure_action: rollback")
+    shop.run("mkdir /app/up; echo photo >/app/up/a")
+    wait_until(lambda: "/app/up" in refusal(m1), "the node's report")
+    assert "rolled back" in shop.deploy("command: sleep 1000", "command: 'false'\n    tmpfs: [/app/up]", check=False)
+    assert shop.run("cat /app/up/a") == "photo"
+
+    shop.deploy('"./app:/app"', '"./app:/app", "kept:/app/up"')
+    home = m1.flota("service", "ps", "--filter", "desired-state=running", "--format", "{{.Node}}", "shop_web").strip()
+    m1.flota("node", "update", "--availability", "drain", "--wait", home)
+    assert shop.run("cat /app/up/a") == "photo"
+    said = m1.exec(["flota", "stack", "rollback", "shop"]).stderr
+    assert "hidden in /app do not return: they stay in volume shop_web.app-" in said
+
+
+def test_an_imported_export_gets_the_deployed_commit_and_keeps_its_writes(make_lab, tmp_path: Path) -> None:
+    m1 = make_lab(1, 0).nodes["m1"]
+    shop, archive = project(m1, tmp_path / "shop"), str(tmp_path / "export.tar")
+    shop.deploy()
+    shop.run("echo photo >/app/upload; echo edit >>/app/seed")
+    [volume] = shop.volumes(".app-")
+    m1.flota("volume", "export", "-o", archive, volume)
+    shutil.rmtree(shop.folder / "app/old")
+    shop.write(**{"app/main": "2"})
+    shop.deploy()
+    m1.flota("service", "stop", "shop_web")
+    m1.flota("volume", "import", "--replace", volume, archive)
+    m1.flota("service", "start", "shop_web")
+    assert shop.run("cd /app; ls -A; cat main seed upload") == "conf main seed upload 2 1 edit photo"

@@ -21,6 +21,7 @@ from typing import BinaryIO
 from flota.base.files.complete_io import read_at
 from flota.base.files.descriptors import Closing
 from flota.base.processes.own_memory import reusing_large_blocks
+from flota.worker.kept_files import list_files, older_lists
 from flota.worker.volumes import storage_markers
 from flota.worker.volumes.data import acls, changes
 from flota.worker.volumes.transfer import attributes, helper, tree
@@ -66,9 +67,21 @@ def pack(root: Path, output: BinaryIO) -> None:
                 tree.raise_if_unreadable(error, path)
                 reason = f"{path[:200]!r} cannot be read: {error.strerror}"
                 raise TransferError(_CHANGED if error.errno in tree.GONE else reason) from None
+    _write_list(output, root)
     if changes.has_changed(root, began):
         raise TransferError(_CHANGED)
     output.write(bytes(2 * tarfile.BLOCKSIZE))
+
+
+def _write_list(output: BinaryIO, root: Path) -> None:
+    """Add the list of an implicit volume, so that an import can tell the code from the task's files."""
+    with list_files.opened(root) as file:
+        if not file.is_outside():
+            return
+        content = older_lists.encode(file.read())
+    entry = tarfile.TarInfo(f"./{older_lists.PATH}")
+    entry.mode, entry.size = 0o600, len(content)
+    output.write(_header(entry, {}) + _padded(content))
 
 
 def _write_entry(output: BinaryIO, name: str, first_name: str, pinned: int) -> None:
