@@ -97,7 +97,8 @@ def _left_beneath_mounts(tables: ReadTables, before: Service, after: Service) ->
         return []
     return sorted(
         {
-            f"the files that a mount has hidden in {path} do not return: they stay in volume {kept.volume}"
+            f"the files that a mount has hidden in {path} do not return: they stay in volume {kept.volume}; to get "
+            "them: " + offer(f"flota volume export -o hidden.tar {shell_words(kept.volume)}")
             for task in tables.tasks.by("service", before.id)
             for path, kept in kept_paths.reported(task.status.container).items()
             if kept.has_given_up_files and kept.volume != image_volumes.kept_at(holder, path).volume
@@ -225,6 +226,10 @@ async def of_tasks(tables: ReadTables, change: Change) -> list[Finding]:
 def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -> Iterator[Finding]:
     """Describe the data that a replica writes on its node, and that does not follow it to another one."""
     hostname = node_name(node)
+    for path, kept in sorted(kept_paths.reported(task.status.container).items()):
+        if kept.has_given_up_files and not kept_paths.is_held(kept):
+            text = f"the files that a mount hides in {path} stay on {hostname}, in volume {kept.volume}"
+            yield Finding(f"{text}, so a rollback starts without them", key="volumes")
     if ties := _image_volume_ties(tables, spec, task):
         text = f"it does not start on another node, as its files in {ties[0].what} stay on {hostname}"
         remedy = f"to make them movable, mount a named volume there while {hostname} is active"

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -154,10 +155,14 @@ def test_a_failed_deploy_returns_to_the_hidden_files_and_a_freed_service_leaves_
 
     shop.deploy('"./app:/app"', '"./app:/app", "kept:/app/up"')
     home = m1.flota("service", "ps", "--filter", "desired-state=running", "--format", "{{.Node}}", "shop_web").strip()
-    m1.flota("node", "update", "--availability", "drain", "--wait", home)
+    drain = m1.exec(["flota", "node", "update", "--availability", "drain", "--wait", home])
+    assert f"that a mount hides in /app stay on {home}" in drain.stderr
     assert shop.run("cat /app/up/a") == "photo"
     said = m1.exec(["flota", "stack", "rollback", "shop"]).stderr
     assert "hidden in /app do not return: they stay in volume shop_web.app-" in said
+    m1.exec(["sh", "-c", f"cd {tmp_path} && {re.search('flota volume export .*', said)[0]}"])
+    with tarfile.open(tmp_path / "hidden.tar") as archive:
+        assert archive.extractfile("./up/a").read() == b"photo\n"
 
 
 def test_an_imported_export_gets_the_deployed_commit_and_keeps_its_writes(make_lab, tmp_path: Path) -> None:
