@@ -37,7 +37,7 @@ WAITS = frozenset({
     "Task.confirmation_asked_at", "Task.confirmed_until", "NodeReboot.since", "NodeReboot.back_since",
     "Rollout.last_progress_at", "Rollout.stable_at", "Task.recovered_at", "Task.blocked_since", "NodeStatus.booted_at",
     "Notifier.rejected_at", "ImagePrefetch.advanced_at", "Task.download_advanced_at", "Rerun.since",
-    "ChallengeRecord.created_at",
+    "ChallengeRecord.created_at", "ShippedTime.since", "ShippedTime.not_before",
 })  # fmt: skip
 # Expiry times of credentials. Unlike waits, they must never be restarted.
 EXPIRIES = frozenset({"BrowserSession.expires_at", "Invitation.expires_at"})

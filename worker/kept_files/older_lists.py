@@ -12,7 +12,6 @@ from contextlib import suppress
 from flota.base.files.descriptors import Closing
 from flota.worker.kept_files.listing import NEW, Kind, Listing, Version, read_json
 from flota.worker.volumes.copy_up import LIST_FOLDER
-lazy from flota.v1.types_pb2 import Mount
 
 _LIST = "list"
 PATH = f"{LIST_FOLDER}/{_LIST}"
@@ -78,9 +77,3 @@ def remove(top: int) -> None:
         # A list that came back after a crash would take the place of a later one.
         with Closing(os.open(".", _DIRECTORY, dir_fd=top)) as root:
             os.fsync(root)
-
-
-def cover(path: str, uid: int, gid: int) -> Mount:
-    """Return the tmpfs that hides the list at a kept path, so that no program serves, copies or changes it."""
-    options = [f"uid={uid}", f"gid={gid}"]
-    return Mount(target=f"{path}/{LIST_FOLDER}", tmpfs_mode=0o755, tmpfs_size_bytes=4096, tmpfs_options=options)

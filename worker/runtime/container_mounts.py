@@ -23,7 +23,6 @@ from flota.worker.kept_files import (
     list_files,
     merged_volumes,
     new_mounts,
-    older_lists,
     own_copies,
     refreshing,
     seeds,
@@ -41,6 +40,7 @@ from flota.worker.runtime.filesystem.rootfs import ContainerPaths
 from flota.worker.runtime.security.user_namespace import UserNamespace
 from flota.worker.runtime.security.users import Account
 from flota.worker.volumes import driver_mounts
+from flota.worker.volumes.copy_up import LIST_FOLDER
 from flota.worker.volumes.filling import copy_up
 from flota.worker.volumes.project_folders import ProjectFolders
 from flota.worker.volumes.store import Volumes
@@ -81,8 +81,7 @@ class ContainerMounts:
         for number, path in enumerate(dict.fromkeys((*container.image.volumes, *plan.kept)), len(result)):
             if path not in taken:
                 result.append(await self._image_volume(path, number, await self._seed_beneath(path)))
-        covers = (older_lists.cover(path, self.account.uid, self.account.gid) for path in sorted(plan.listed))
-        return [*result, *map(mount_config.tmpfs, covers)]
+        return [*result, *(_cover_of_list(path, self.account) for path in sorted(plan.listed))]
 
     @property
     def _places(self) -> Places:
@@ -279,6 +278,13 @@ class ContainerMounts:
                 f"invalid volume-subpath {mount.volume_subpath!r} of volume {mount.source}: {error.strerror}"
             ) from None
         return mount_config.directory(mount, str(part))
+
+
+def _cover_of_list(path: str, account: Account) -> HostMount:
+    """Hide a list in the older form, so that no program serves it, copies it to another volume, or changes it."""
+    cover = Mount(target=f"{path}/{LIST_FOLDER}", tmpfs_mode=0o755, tmpfs_size_bytes=4096)
+    cover.tmpfs_options.extend([f"uid={account.uid}", f"gid={account.gid}"])
+    return mount_config.tmpfs(cover)
 
 
 def on_host(account: Account, users: UserNamespace | None) -> Account:
