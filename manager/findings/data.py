@@ -62,8 +62,8 @@ def restored_files(tables: ReadTables, before: Service, after: Service) -> Itera
     if after.went_back and is_another(before.spec.task, after.spec.task):
         left += replaced_by(before, tables.tasks.by("service", before.id))
     left += left_given_up(after, tables)
-    left += _left_beneath_mounts(tables, before, after)
     yield from (Finding(text, key="volumes") for text in left)
+    yield from _left_beneath_mounts(tables, before, after)
     if (holder := image_volumes.holder_of(before, tables) if after.implicit_volumes else None) is None:
         return
     reports, with_new_code = kept_paths.reported(holder.status.container), []
@@ -90,21 +90,22 @@ def restored_files(tables: ReadTables, before: Service, after: Service) -> Itera
         yield Finding(text, remedy=folder_remedies(folders), key="volumes")
 
 
-def _left_beneath_mounts(tables: ReadTables, before: Service, after: Service) -> list[str]:
+def _left_beneath_mounts(tables: ReadTables, before: Service, after: Service) -> Iterator[Finding]:
     """Name the volumes with the files that a removed mount has hidden, if the service has left those volumes since."""
     old, new = (set(map(target_of, one.spec.task.container.mounts)) for one in (before, after))
     if not (removed := old - new) or (holder := image_volumes.holder_of(before, tables)) is None:
-        return []
-    return sorted(
-        {
-            f"the files that a mount has hidden in {path} do not return: they stay in volume {kept.volume}; to get "
-            "them: " + offer(f"flota volume export -o hidden.tar {shell_words(kept.volume)}")
-            for task in tables.tasks.by("service", before.id)
-            for path, kept in kept_paths.reported(task.status.container).items()
-            if kept.has_given_up_files and kept.volume != image_volumes.kept_at(holder, path).volume
-            if any(target.startswith(f"{path}/") for target in removed)
-        }
-    )
+        return
+    left = {
+        (path, kept.volume)
+        for task in tables.tasks.by("service", before.id)
+        for path, kept in kept_paths.reported(task.status.container).items()
+        if kept.has_given_up_files and kept.volume != image_volumes.kept_at(holder, path).volume
+        if any(target.startswith(f"{path}/") for target in removed)
+    }
+    for path, name in sorted(left):
+        text = f"the files that a mount has hidden in {path} do not return: they stay in volume {name}"
+        remedy = "to get them: " + offer(f"flota volume export -o hidden.tar {shell_words(name)}")
+        yield Finding(text, remedy=remedy, key="volumes")
 
 
 def _edited_files(kept: KeptPath, old: ContainerSpec, new: ContainerSpec) -> Iterator[Finding]:
@@ -226,9 +227,9 @@ async def of_tasks(tables: ReadTables, change: Change) -> list[Finding]:
 def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -> Iterator[Finding]:
     """Describe the data that a replica writes on its node, and that does not follow it to another one."""
     hostname = node_name(node)
-    for path, kept in sorted(kept_paths.reported(task.status.container).items()):
-        if kept.has_given_up_files and not kept_paths.is_held(kept):
-            text = f"the files that a mount hides in {path} stay on {hostname}, in volume {kept.volume}"
+    for path, report in sorted(kept_paths.reported(task.status.container).items()):
+        if report.has_given_up_files and not kept_paths.is_held(report):
+            text = f"the files that a mount hides in {path} stay on {hostname}, in volume {report.volume}"
             yield Finding(f"{text}, so a rollback starts without them", key="volumes")
     if ties := _image_volume_ties(tables, spec, task):
         text = f"it does not start on another node, as its files in {ties[0].what} stay on {hostname}"

@@ -80,10 +80,10 @@ async def main():
     descriptors = lambda: sorted(os.listdir(f"/proc/{child.pid}/fd"))
     async with asyncio.timeout(60):
         # It gets its name maybe a moment after we have it, and then opens its modules' files.
-        while "flota.manager" not in words() or len(descriptors()) > 3:
+        while "flota.manager" not in words() or len(seen := descriptors()) > 3:
             await asyncio.sleep(0.01)
     print(words())
-    print(descriptors(), os.readlink(f"/proc/{child.pid}/cwd"))
+    print(seen, os.readlink(f"/proc/{child.pid}/cwd"))
     assert os.getsid(child.pid) == child.pid
     await child.end()
 
